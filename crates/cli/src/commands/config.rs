@@ -1,5 +1,6 @@
 //! `coracle config`: shows the settings of `up`, `init` and `join`, and the schema of their file.
 
+use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -78,7 +79,19 @@ fn settings(all: bool, data_dir: Option<PathBuf>, mut line: Vec<String>) -> Resu
     let record = resolved.record();
     if resolved.kind != Kind::Join {
         resolved.install();
-        crate::commands::up::Options::from_arg_matches(&matches)?.validate()?;
+        let checked = crate::commands::up::Options::from_arg_matches(&matches)?.check()?;
+        checked.api.check_files(&data_dir).or_else(tolerate_unreadable_file)?;
     }
     show::render(&record, &data_dir, all)
+}
+
+/// The settings may be those of another machine or user, so only a dry run demands that their files can be read.
+fn tolerate_unreadable_file(error: anyhow::Error) -> Result<()> {
+    let mut causes = error.chain().filter_map(|cause| cause.downcast_ref::<std::io::Error>());
+    let is_unreadable = causes.any(|cause| [ErrorKind::NotFound, ErrorKind::PermissionDenied].contains(&cause.kind()));
+    if !is_unreadable && config::can_read_input_files() {
+        return Err(error);
+    }
+    complain!("coracle: warning: the files of the API server were not all checked: {error:#}");
+    Ok(())
 }

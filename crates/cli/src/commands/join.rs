@@ -158,15 +158,16 @@ impl Options {
     }
 
     /// Checks that the cluster would take this machine, and prints the settings.
-    async fn dry_run(&self, data_dir: &DataDir, discovery: Option<&Discovery>, is_member: bool) -> Result<ExitCode> {
+    async fn dry_run(&self, config: &WorkerConfig, discovery: Option<&Discovery>, is_member: bool) -> Result<ExitCode> {
+        let data_dir = &config.data_dir;
         if let Some(discovery) = discovery.filter(|_| !is_member) {
-            let node = self.agent.options(data_dir, None)?.node;
-            for warning in coracle_join::check_join(discovery, &self.node_name()?, &node).await? {
+            for warning in coracle_join::check_join(discovery, &self.node_name()?, &config.agent.node).await? {
                 complain!("coracle: warning: {warning}");
             }
         }
         if is_member {
-            self.worker_config(data_dir)?.check_restart(discovery.is_some())?;
+            self.check_against_cluster(config)?;
+            config.check_restart(discovery.is_some())?;
             let client = || coracle_join::Membership::load(data_dir)?.client();
             coracle_supervisor::release_steps::check(data_dir, true, &client).await?;
         }
@@ -174,17 +175,28 @@ impl Options {
     }
 
     /// Gets or renews the node's credentials. Returns whether an expired certificate was replaced.
-    async fn enroll(&self, data_dir: &DataDir, discovery: &Discovery, is_member: bool) -> Result<bool> {
+    async fn enroll(&self, config: &WorkerConfig, discovery: &Discovery, is_member: bool) -> Result<bool> {
         if is_member {
-            return tolerate_stale_file(coracle_join::rejoin(data_dir, discovery).await);
+            return tolerate_stale_file(coracle_join::rejoin(&config.data_dir, discovery).await);
         }
-        let name = self.node_name()?;
-        coracle_join::enroll(data_dir, discovery, &name, &self.agent.options(data_dir, None)?.node).await?;
+        coracle_join::enroll(&config.data_dir, discovery, &self.node_name()?, &config.agent.node).await?;
         Ok(false)
     }
 
+    /// Turns the flags into the checked configuration of a worker.
     fn worker_config(&self, data_dir: &DataDir) -> Result<WorkerConfig> {
-        let settings = coracle_bootstrap::load_settings(data_dir)?;
+        Ok(WorkerConfig {
+            data_dir: data_dir.clone(),
+            agent: self.agent.options(data_dir)?,
+            check_kubelet_port: !self.skip_kubelet_port_check,
+            behind_nat: self.behind_nat,
+            start_offline: self.start_offline,
+        })
+    }
+
+    /// Checks the configuration against the settings that the node has stored of its cluster.
+    fn check_against_cluster(&self, config: &WorkerConfig) -> Result<()> {
+        let settings = coracle_bootstrap::load_settings(&config.data_dir)?;
         if let Some(domain) = self.agent.cluster_domain().filter(|domain| *domain != settings.cluster_domain) {
             let problem = format!("--cluster-domain {domain}: the cluster's domain is {}", settings.cluster_domain);
             // A member stays one when the control plane changes the domain.
@@ -198,16 +210,7 @@ impl Options {
             }
             _ => settings.pod_cidr,
         };
-        let agent = self.agent.options(data_dir, Some(&pod_cidr))?;
-        let check_kubelet_port = !self.skip_kubelet_port_check;
-        let behind_nat = self.behind_nat;
-        Ok(WorkerConfig {
-            data_dir: data_dir.clone(),
-            agent,
-            check_kubelet_port,
-            behind_nat,
-            start_offline: self.start_offline,
-        })
+        config.agent.node.check(Some(&pod_cidr))
     }
 }
 
@@ -218,7 +221,7 @@ pub async fn run(mut options: Options, matches: &ArgMatches) -> Result<ExitCode>
     let mut signals = Signals::new()?;
     let data_dir = DataDir::new(&crate::flags::values::absolute(&options.data_dir)?);
     options.agent.read_kubelet_config(matches)?;
-    options.agent.options(&data_dir, None)?;
+    let config = options.worker_config(&data_dir)?;
     options.kubeconfig.as_deref().map_or(Ok(()), coracle_bootstrap::check_kubeconfig)?;
     let is_member = coracle_join::is_member(&data_dir, options.node_name.as_deref())?;
     let discovery = tokio::select! {
@@ -238,13 +241,13 @@ pub async fn run(mut options: Options, matches: &ArgMatches) -> Result<ExitCode>
         crate::config::check_keeps_protections(&data_dir)?;
     }
     if options.config.dry_run {
-        return options.dry_run(&data_dir, discovery.as_ref(), is_member).await;
+        return options.dry_run(&config, discovery.as_ref(), is_member).await;
     }
     // A member may be running, and takes up a new certificate by itself.
     let lock = if is_member { None } else { Some(data_dir.lock()?) };
     if let Some(discovery) = &discovery {
         let enrolled = tokio::select! {
-            renewed = options.enroll(&data_dir, discovery, is_member) => renewed.map(Ok),
+            renewed = options.enroll(&config, discovery, is_member) => renewed.map(Ok),
             code = signals.received() => Ok(Err(code)),
         };
         match enrolled {
@@ -258,10 +261,10 @@ pub async fn run(mut options: Options, matches: &ArgMatches) -> Result<ExitCode>
         }
     }
     if as_service {
-        return install(&options, matches, &data_dir, lock).await;
+        return install(&options, matches, &config, lock).await;
     }
     let lock = lock.map_or_else(|| data_dir.lock(), Ok)?;
-    run_worker(&options, matches, &data_dir, lock, signals, started_at).await
+    run_worker(&options, matches, config, lock, signals, started_at).await
 }
 
 /// A member must start although the token in its configuration file has expired, or the discovery file is gone.
@@ -286,11 +289,12 @@ fn undo(lock: Option<DataDirLock>, result: Result<ExitCode>) -> Result<ExitCode>
 async fn install(
     options: &Options,
     matches: &ArgMatches,
-    data_dir: &DataDir,
+    config: &WorkerConfig,
     lock: Option<DataDirLock>,
 ) -> Result<ExitCode> {
+    let data_dir = &config.data_dir;
     let is_first = lock.is_some();
-    if let Err(error) = options.worker_config(data_dir) {
+    if let Err(error) = options.check_against_cluster(config) {
         return undo(lock, Err(error));
     }
     drop(lock);
@@ -314,18 +318,19 @@ async fn install(
 async fn run_worker(
     options: &Options,
     matches: &ArgMatches,
-    data_dir: &DataDir,
+    config: WorkerConfig,
     lock: DataDirLock,
     mut signals: Signals,
     started_at: Instant,
 ) -> Result<ExitCode> {
+    let data_dir = &config.data_dir.clone();
     crate::config::record(data_dir);
     crate::commands::up::print_banner(data_dir);
     // Later the file may have been replaced, and this path is that of its successor.
     let binary = std::env::current_exe().context("find this binary")?;
     let mut code = ExitCode::SUCCESS;
-    let started = match options.worker_config(data_dir) {
-        Ok(config) => {
+    let started = match options.check_against_cluster(&config) {
+        Ok(()) => {
             let interrupted =
                 async { code = super::service::restore_containers_during(data_dir, signals.received()).await };
             Worker::start(config, interrupted).await
@@ -357,9 +362,8 @@ async fn run_worker(
     } else {
         say!("Started after {} ms without the API server. The node becomes Ready when it is reachable.", elapsed());
     }
-    say!(
-        "\nCtrl-C stops Coracle and leaves the pods running; `coracle join` adopts them again; `coracle reset` leaves the cluster."
-    );
+    let stop = crate::commands::up::advice::what_a_stop_does(crate::commands::service::is_supervised());
+    say!("\n{stop}; `coracle join` adopts them again; `coracle reset` leaves the cluster.");
 
     // Scripts wait for that line, also when the API server was only slow.
     let say_ready_later = async {

@@ -10,6 +10,7 @@ use clap::{ArgMatches, Args};
 use coracle_bootstrap::DataDir;
 use coracle_ha::{self as ha, CertificateKey, Joining};
 
+use crate::commands::up::Checked;
 use crate::flags::agent_kubelet::name_of;
 use crate::flags::secret::Secret;
 use crate::settings::{Declare as _, Lifetime};
@@ -50,7 +51,7 @@ pub async fn run(mut options: Options, matches: &ArgMatches) -> Result<ExitCode>
         anyhow::bail!("--{flag} cannot be chosen when joining, because the cluster determines it: omit the flag");
     }
     options.up.read_kubelet_config(matches)?;
-    options.up.validate()?;
+    let checked = options.up.check()?;
     let data_dir = options.up.data_dir()?;
     if data_dir.exists() {
         check_is_member(&options, &data_dir)?;
@@ -59,9 +60,9 @@ pub async fn run(mut options: Options, matches: &ArgMatches) -> Result<ExitCode>
             return options.up.dry_run(None).await;
         }
     } else if options.up.config.dry_run {
-        let Joining { discovery, node_name, node, .. } = joining(&options, &data_dir).await?;
+        let Joining { discovery, node_name, node, .. } = joining(&options, checked, &data_dir).await?;
         coracle_join::check_join(&discovery, &node_name, &node).await?;
-    } else if let Some(code) = enroll(&options, &data_dir).await? {
+    } else if let Some(code) = enroll(&options, checked, &data_dir).await? {
         return Ok(code);
     }
     if options.up.config.dry_run {
@@ -91,27 +92,27 @@ fn check_is_member(options: &Options, data_dir: &DataDir) -> Result<()> {
 }
 
 /// Checks the flags and the host.
-async fn joining(options: &Options, data_dir: &DataDir) -> Result<Joining> {
+async fn joining(options: &Options, checked: Checked, data_dir: &DataDir) -> Result<Joining> {
     let remedy =
         "`coracle token create --print-join-command --control-plane` on a control plane prints the whole command";
-    let (node_name, node, api) = options.up.identity(data_dir)?;
+    let node_name = options.up.node_name()?;
     let discovery = options.discovery.discovery().await?;
     let joining = Joining {
         discovery: discovery.with_context(|| format!("this machine has not joined: {remedy}"))?,
         key: options.certificate_key.clone().with_context(|| format!("--certificate-key is missing: {remedy}"))?,
         node_name,
-        node,
+        node: checked.agent.node,
         advertise_address: options.apiserver_advertise_address,
         etcd_binary: options.etcd_binary.clone(),
-        has_encryption_config: api.encryption_provider_config.is_some(),
+        has_encryption_config: checked.api.encryption_provider_config.is_some(),
     };
     options.up.preflight(data_dir)?;
     Ok(joining)
 }
 
 /// Returns an exit code if it was interrupted.
-async fn enroll(options: &Options, data_dir: &DataDir) -> Result<Option<ExitCode>> {
-    let joining = joining(options, data_dir).await?;
+async fn enroll(options: &Options, checked: Checked, data_dir: &DataDir) -> Result<Option<ExitCode>> {
+    let joining = joining(options, checked, data_dir).await?;
     let mut signals = Signals::new()?;
     let lock = data_dir.lock()?;
     let enrolled = tokio::select! {

@@ -1,6 +1,6 @@
 //! `coracle up`: runs a cluster in the foreground.
 
-mod advice;
+pub mod advice;
 mod contents;
 mod failed_init;
 mod from_backup;
@@ -20,7 +20,8 @@ use coracle_supervisor::Cluster;
 
 pub use self::named::Command;
 pub use self::options::Options;
-use self::resolve::{cluster_config, find_defaults, resolve_settings};
+pub use self::resolve::Checked;
+use self::resolve::{find_defaults, resolve_settings};
 use crate::commands::init::InitFlags;
 use crate::commands::rootless;
 use crate::flags::values::address;
@@ -208,6 +209,7 @@ async fn start(
     data_dir: &DataDir,
     interrupted: impl Future<Output = ()>,
 ) -> Result<Option<(Cluster, Option<coracle_rootless::Held>)>> {
+    let checked = options.check()?;
     // Held until the cluster has taken its port and networks.
     let defaults = find_defaults(options, data_dir).await?;
     let mut settings = resolve_settings(options, init, data_dir, &defaults).await?;
@@ -224,6 +226,6 @@ async fn start(
     }
     print_banner(data_dir);
     let listen = forward.as_ref().map_or(listen, |held| held.address);
-    let config = cluster_config(options, init, data_dir, settings, listen)?;
+    let config = checked.into_config(options, init, data_dir, settings, listen);
     Ok(Cluster::start(config, interrupted).await?.map(|cluster| (cluster, forward)))
 }

@@ -325,6 +325,14 @@ pub fn check_is_not_for_join(data_dir: &DataDir) -> Result<()> {
     Ok(())
 }
 
+/// Returns whether this process can open each file that its settings name as an input.
+pub fn can_read_input_files() -> bool {
+    let Some(current) = current() else { return true };
+    let keys = keys::Keys::of(current.kind);
+    let inputs = current.settings.iter().filter(|setting| keys.is_input_file(&setting.key));
+    inputs.flat_map(|setting| &setting.values).all(|path| path.is_empty() || std::fs::File::open(path).is_ok())
+}
+
 /// Ends a dry run: checks that the files to read exist, and prints the settings.
 pub fn finish_dry_run(data_dir: &DataDir) -> Result<std::process::ExitCode> {
     let current = current().context("this command has no settings")?;

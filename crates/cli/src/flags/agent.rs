@@ -16,9 +16,7 @@ pub struct AgentFlags {
     #[command(flatten)]
     host_guard: crate::flags::host_guard::HostGuardFlags,
     #[command(flatten)]
-    mtu: crate::flags::overlay::MtuFlag,
-    #[command(flatten)]
-    cni: crate::flags::overlay::CniFlags,
+    network: crate::flags::pod_network::PodNetworkFlags,
     /// Offers the built-in network to CNI add-ons such as Multus and Istio, and runs their plugins [default: true for a
     /// node that `init`, `join` or `service install` has created].
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
@@ -54,31 +52,27 @@ impl AgentFlags {
         self.kubelet.settings.cluster_domain.as_deref()
     }
 
-    /// Parses and validates the flags. The node's `pod_cidr` is `None` if it is not known yet.
-    pub fn options(&self, data_dir: &DataDir, pod_cidr: Option<&str>) -> Result<AgentOptions> {
-        let kubelet = &self.kubelet.settings;
-        let mut node = kubelet.node.options(pod_cidr)?;
+    /// Turns the flags into the checked configuration of the node and of what runs beside it. Call it once for a start.
+    pub fn options(&self, data_dir: &DataDir) -> Result<AgentOptions> {
+        let mut node = self.kubelet.config(data_dir)?;
         let external = self.node_external_ip.as_deref().unwrap_or_default();
-        node.external_ips = super::node::external_ips(external, &node.cloud).context("--node-external-ip")?;
-        node.pod_mtu = self.mtu.pod_mtu;
-        let host_paths = coracle_kubelet::HostPaths {
+        node.kubelet.external_ips =
+            super::node::external_ips(external, &node.kubelet.cloud).context("--node-external-ip")?;
+        node.kubelet.host_paths = coracle_kubelet::HostPaths {
             base: coracle_clusters::first_directory(data_dir)?,
             locate: Some(crate::commands::rootless::locate_host_path),
         };
+        node.network = self.network.options(&self.host_guard)?;
+        node.network.cni.is_chained = self.cni_chain;
+
         Ok(AgentOptions {
             node,
-            kubelet: coracle_kubelet::Config { host_paths, ..self.kubelet.resolve(pod_cidr)? },
             kubelet_addresses: self.kubelet.addresses(),
-            runtime: kubelet.runtime.options()?,
-            shim: std::env::current_exe().context("find this binary")?,
             containers: Some(crate::commands::backup::containers),
             proxy: ProxyAddresses { healthz: self.healthz_bind_address, metrics: self.metrics_bind_address },
-            host_guard: self.host_guard.options(),
+            proxy_backend: self.proxy_mode.backend()?,
             manual_upgrades: self.manual_upgrades,
             published: coracle_instance::publish::Published::default(),
-            cni: coracle_network::cni::Config { is_chained: self.cni_chain, ..self.cni.options()? },
-            proxy_backend: self.proxy_mode.backend()?,
-            registries: kubelet.registries.resolve(data_dir.root(), |name| std::env::var(name).ok())?,
         })
     }
 }

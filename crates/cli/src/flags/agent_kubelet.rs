@@ -5,6 +5,8 @@ use std::path::PathBuf;
 
 use anyhow::{Result, anyhow};
 use clap::{ArgMatches, Args, FromArgMatches as _};
+use coracle_bootstrap::DataDir;
+use coracle_instance::NodeConfig;
 use coracle_supervisor::KubeletAddresses;
 
 use super::kubelet::KubeletSettingsFlags;
@@ -89,18 +91,18 @@ impl AgentKubeletFlags {
         Ok(file.warnings)
     }
 
-    /// Validates the flags. See [`KubeletSettingsFlags::settings`].
-    pub fn resolve(&self, pod_cidr: Option<&str>) -> Result<coracle_kubelet::Config> {
-        let mut settings = self.settings.settings(pod_cidr)?;
+    /// Like [`KubeletSettingsFlags::config`], with the TLS settings.
+    pub fn config(&self, data_dir: &DataDir) -> Result<NodeConfig> {
+        let mut config = self.settings.config(data_dir)?;
         let own = &self.own;
         let version_min = own.kubelet_tls_min_version.as_deref();
         super::hardening::restrict_tls(
-            &mut settings,
+            &mut config.kubelet,
             version_min,
             &own.kubelet_tls_cipher_suites,
             &own.kubelet_tls_curve_preferences,
         )?;
-        Ok(settings)
+        Ok(config)
     }
 
     pub fn addresses(&self) -> KubeletAddresses {
@@ -152,7 +154,7 @@ mod tests {
         let matches = command.try_get_matches_from(line.split_whitespace())?;
         let mut flags = AgentKubeletFlags::from_arg_matches(&matches)?;
         let warnings = flags.read_file(&matches)?;
-        Ok((flags.resolve(None)?, flags.addresses(), warnings))
+        Ok((flags.config(&DataDir::new("/data".as_ref()))?.kubelet, flags.addresses(), warnings))
     }
 
     #[test]

@@ -3,7 +3,6 @@
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use coracle_network::{OpenToPods, Proto};
-use coracle_supervisor::HostGuard;
 
 #[derive(Debug, Args)]
 pub struct RedirectFlag {
@@ -15,17 +14,11 @@ pub struct RedirectFlag {
 #[derive(Debug, Args)]
 pub struct HostGuardFlags {
     #[command(flatten)]
-    redirect: RedirectFlag,
+    pub redirect: RedirectFlag,
     /// What pods reach through a host firewall that drops by default: `coracle` for Coracle's own ports, further ports
     /// such as 9100 or 514/udp, or `all` [default: coracle; all on a node that an earlier release set up].
     #[arg(long, value_name = "WHAT,...", value_parser = open_to_pods)]
-    open_to_pods: Option<OpenToPods>,
-}
-
-impl HostGuardFlags {
-    pub fn options(&self) -> HostGuard {
-        HostGuard { redirectable_ports: self.redirect.allow_redirect.clone(), open_to_pods: self.open_to_pods.clone() }
-    }
+    pub open_to_pods: Option<OpenToPods>,
 }
 
 fn open_to_pods(text: &str) -> Result<OpenToPods> {

@@ -3,9 +3,11 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use coracle_api_meta::Quantity;
+use coracle_bootstrap::DataDir;
+use coracle_instance::{NetworkOptions, NodeConfig};
 use coracle_kubelet::{Config as KubeletSettings, SysctlPattern};
 
 use super::reclaim::ReclaimFlags;
@@ -33,13 +35,13 @@ pub struct KubeletSettingsFlags {
     #[command(flatten)]
     hardening: super::hardening::HardeningFlags,
     #[command(flatten)]
-    pub node: super::node::NodeFlags,
+    node: super::node::NodeFlags,
     #[command(flatten)]
     reclaim: ReclaimFlags,
     #[command(flatten)]
-    pub runtime: super::runtime::RuntimeFlags,
+    runtime: super::runtime::RuntimeFlags,
     #[command(flatten, next_help_heading = "Registries")]
-    pub registries: super::registries::Options,
+    registries: super::registries::Options,
 }
 
 #[derive(Debug, Args)]
@@ -73,31 +75,31 @@ pub struct PodFlags {
 }
 
 impl KubeletSettingsFlags {
-    /// Validates the flags. The caller sets the node's name, directories and sockets. `pod_cidr` is `None` if it is not
-    /// known yet.
-    pub fn settings(&self, pod_cidr: Option<&str>) -> Result<KubeletSettings> {
-        let node = self.node.options(pod_cidr)?;
+    /// Turns the flags into the checked configuration of a node. The caller adds what only its command has.
+    pub fn config(&self, data_dir: &DataDir) -> Result<NodeConfig> {
         let defaults = KubeletSettings::default();
-        let mut settings = KubeletSettings {
+        let mut kubelet = KubeletSettings {
             cluster_domain: self.cluster_domain.clone().unwrap_or(defaults.cluster_domain),
             resolv_conf: resolv_conf(&self.resolv_conf)?,
             pod_pids_max: pids_max(self.pod_max_pids)?,
-            node_ips: node.ips,
-            labels: node.labels,
-            taints: node.taints,
-            cloud: node.cloud,
-            pods_max: node.max_pods.unwrap_or(defaults.pods_max),
-            reserved: node.reserved,
-            cpu_policy: node.cpu_policy,
-            shutdown_periods: node.shutdown_periods,
             ..defaults
         };
-        self.pods.apply(&mut settings)?;
-        self.containers.apply(&mut settings)?;
-        self.hardening.apply(&mut settings);
-        self.reclaim.apply(&mut settings)?;
-        settings.validate()?;
-        Ok(settings)
+        let requested_pods = self.node.apply(&mut kubelet)?;
+        self.pods.apply(&mut kubelet)?;
+        self.containers.apply(&mut kubelet)?;
+        self.hardening.apply(&mut kubelet);
+        self.reclaim.apply(&mut kubelet)?;
+
+        let config = NodeConfig {
+            kubelet,
+            requested_pods,
+            network: NetworkOptions::default(),
+            runtime: self.runtime.options()?,
+            registries: self.registries.resolve(data_dir.root(), |name| std::env::var(name).ok())?,
+            shim: std::env::current_exe().context("find this binary")?,
+        };
+        config.check(None)?;
+        Ok(config)
     }
 }
 

@@ -23,6 +23,7 @@ pub mod node;
 pub mod node_policy;
 pub mod outgoing;
 pub mod overlay;
+pub mod pod_network;
 pub mod proxy;
 pub mod publish;
 pub mod reclaim;

@@ -7,9 +7,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use coracle_api_meta::{Quantity, names};
 use coracle_api_types::k8s_openapi::api::core::v1::Taint;
-use coracle_instance::NodeOptions;
-use coracle_kubelet::{Cloud, Reserved};
-use ipnet::IpNet;
+use coracle_kubelet::{Cloud, Config as KubeletSettings, Reserved};
 
 use crate::settings::{Declare as _, InBackup, Scope};
 
@@ -67,29 +65,24 @@ pub struct NodeFlags {
 }
 
 impl NodeFlags {
-    /// Parses and validates the flags. A `pod_cidr` that is not known yet is assumed to be large.
-    pub fn options(&self, pod_cidr: Option<&str>) -> Result<NodeOptions> {
-        let pod_cidr = pod_cidr.unwrap_or("10.0.0.0/8");
-        let mut reserved = Reserved::default();
-        add_reserved(&self.kube_reserved, &mut reserved).context("--kube-reserved")?;
-        add_reserved(&self.system_reserved, &mut reserved).context("--system-reserved")?;
-        let ips = node_ips(self.node_ip.as_deref().unwrap_or_default()).context("--node-ip")?;
-        Ok(NodeOptions {
-            cloud: Cloud {
-                is_external: self.cloud_provider.as_deref() == Some("external"),
-                provider_id: self.provider_id.clone().filter(|id| !id.is_empty()),
-                provided_ips: ips.iter().copied().filter(|ip| !ip.is_unspecified()).collect(),
-            },
-            cpu_policy: self.policies.cpu_policy(&mut reserved)?,
-            shutdown_periods: self.policies.shutdown_periods()?,
-            max_pods: self.max_pods.map(|count| max_pods(count, pod_cidr)).transpose()?,
-            ips,
-            external_ips: Vec::new(),
-            pod_mtu: None,
-            labels: labels(&self.node_labels).context("--node-labels")?,
-            taints: taints(&self.register_with_taints).context("--register-with-taints")?,
-            reserved,
-        })
+    /// Parses the flags into `settings`. Returns `--max-pods`, if it was given.
+    pub fn apply(&self, settings: &mut KubeletSettings) -> Result<Option<u32>> {
+        add_reserved(&self.kube_reserved, &mut settings.reserved).context("--kube-reserved")?;
+        add_reserved(&self.system_reserved, &mut settings.reserved).context("--system-reserved")?;
+        settings.node_ips = node_ips(self.node_ip.as_deref().unwrap_or_default()).context("--node-ip")?;
+        settings.cloud = Cloud {
+            is_external: self.cloud_provider.as_deref() == Some("external"),
+            provider_id: self.provider_id.clone().filter(|id| !id.is_empty()),
+            provided_ips: settings.node_ips.iter().copied().filter(|ip| !ip.is_unspecified()).collect(),
+        };
+        settings.cpu_policy = self.policies.cpu_policy(&mut settings.reserved)?;
+        settings.shutdown_periods = self.policies.shutdown_periods()?;
+        settings.labels = labels(&self.node_labels).context("--node-labels")?;
+        settings.taints = taints(&self.register_with_taints).context("--register-with-taints")?;
+
+        let requested_pods = self.max_pods.map(max_pods).transpose()?;
+        settings.pods_max = requested_pods.unwrap_or(settings.pods_max);
+        Ok(requested_pods)
     }
 }
 
@@ -98,17 +91,8 @@ fn cloud_provider(name: &str) -> Result<String, &'static str> {
     is_known.then(|| name.to_owned()).ok_or("must be `external`, with that cloud's own controller manager")
 }
 
-fn max_pods(count: i32, pod_cidr: &str) -> Result<u32> {
-    let Ok(count) = u32::try_from(count) else { bail!("--max-pods {count}: must not be a negative number") };
-    let cidr: IpNet = pod_cidr.parse().with_context(|| format!("pod CIDR {pod_cidr:?}"))?;
-    let size = 1_u64.checked_shl(u32::from(cidr.max_prefix_len() - cidr.prefix_len())).unwrap_or(u64::MAX);
-    // Less the network address, the gateway and IPv4's broadcast address.
-    let usable = size.saturating_sub(2 + u64::from(cidr.addr().is_ipv4()));
-    ensure!(
-        u64::from(count) <= usable,
-        "--max-pods {count}: the pod CIDR {cidr} has addresses for {usable} pods: lower it, or create the cluster with a larger --pod-cidr"
-    );
-    Ok(count)
+fn max_pods(count: i32) -> Result<u32> {
+    u32::try_from(count).ok().with_context(|| format!("--max-pods {count}: must not be a negative number"))
 }
 
 /// Source: `component-helpers/node/util` `ParseNodeIPArgument`, kubelet `validateNodeIP`.
@@ -229,8 +213,10 @@ mod tests {
         node: NodeFlags,
     }
 
-    fn parse(arguments: &str) -> Result<NodeOptions> {
-        Command::try_parse_from(["up"].into_iter().chain(arguments.split(' ')))?.node.options(Some("10.244.0.0/24"))
+    fn parse(arguments: &str) -> Result<KubeletSettings> {
+        let mut settings = KubeletSettings::default();
+        Command::try_parse_from(["up"].into_iter().chain(arguments.split(' ')))?.node.apply(&mut settings)?;
+        Ok(settings)
     }
 
     #[test]
@@ -240,7 +226,7 @@ mod tests {
              --register-with-taints=a=b:NoSchedule,a:NoExecute --kube-reserved=cpu=100m,memory=1Mi --system-reserved=cpu=1,pid=1k",
         )
         .expect("valid flags");
-        assert_eq!((options.max_pods, options.ips.len(), options.labels["a"].as_str()), (Some(253), 2, "2"));
+        assert_eq!((options.pods_max, options.node_ips.len(), options.labels["a"].as_str()), (253, 2, "2"));
         assert_eq!(options.taints.iter().map(|taint| taint.value.as_deref()).collect::<Vec<_>>(), [Some("b"), None]);
         assert_eq!(options.reserved, Reserved { cpu_millis: 1100, memory: 1 << 20, ephemeral_storage: 0, pids: 1000 });
     }
@@ -248,7 +234,6 @@ mod tests {
     #[test]
     fn rejects_invalid_values() {
         for (arguments, message) in [
-            ("--max-pods=254", "has addresses for 253 pods"),
             ("--max-pods=-1", "must not be a negative number"),
             ("--node-ip=host", "could not parse"),
             ("--node-ip=127.0.0.1", "loopback"),

@@ -1,9 +1,6 @@
 //! Flags of the network between nodes.
 
-use std::path::PathBuf;
-
 use clap::Args;
-use coracle_network::cni::Config as CniOptions;
 use coracle_network::overlay::Backend;
 
 use crate::settings::{Declare as _, Lifetime, stores};
@@ -31,29 +28,4 @@ fn backend(name: &str) -> anyhow::Result<Backend> {
         _ => return Ok(name.parse()?),
     };
     anyhow::bail!("{name} is not built in: {like}. To install {name} itself, use --network cni")
-}
-
-#[derive(Debug, Args)]
-pub struct MtuFlag {
-    /// MTU of this node's pods and tunnels [default: that of the node's interface, less the tunnel's overhead].
-    #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(576..=65_000))]
-    pub pod_mtu: Option<u32>,
-}
-
-#[derive(Debug, Args)]
-pub struct CniFlags {
-    /// With `--network cni`, --cni-chain or --container-runtime-endpoint, the directory whose first file configures the plugins.
-    #[arg(long, value_name = "DIR", default_value_os_t = CniOptions::default().conf_dir)]
-    cni_conf_dir: PathBuf,
-    /// With `--network cni`, --cni-chain or --container-runtime-endpoint, the directories of the plugins [default: /opt/cni/bin,/usr/lib/cni].
-    #[arg(long, value_name = "DIR,...", value_delimiter = ',')]
-    cni_bin_dir: Vec<PathBuf>,
-}
-
-impl CniFlags {
-    pub fn options(&self) -> anyhow::Result<CniOptions> {
-        let dirs = if self.cni_bin_dir.is_empty() { CniOptions::default().bin_dirs } else { self.cni_bin_dir.clone() };
-        let bin_dirs = dirs.iter().map(|dir| crate::flags::values::absolute(dir)).collect::<anyhow::Result<_>>()?;
-        Ok(CniOptions { conf_dir: crate::flags::values::absolute(&self.cni_conf_dir)?, bin_dirs, is_chained: None })
-    }
 }

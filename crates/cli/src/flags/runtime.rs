@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use coracle_cri::CgroupDriver;
 use coracle_cri_grpc::RemoteConfig;
-use coracle_supervisor::RuntimeOptions;
+use coracle_instance::RuntimeOptions;
 
 use crate::settings::{Declare as _, Lifetime, Store};
 

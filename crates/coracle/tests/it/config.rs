@@ -26,6 +26,9 @@ fn a_cluster_runs_from_files_as_they_were_saved() -> anyhow::Result<()> {
         dir.coracle("up --no-node --data-dir data --dry-run --listen 127.0.0.1:0 --cri-socket unix:///absent.sock");
     assert!(!succeeded && output.contains("absent.sock: No such file"), "{output}");
     dir.fails("config show up --node-name Upper", "--node-name \"Upper\"");
+    dir.fails("config show up --max-pods 254 --pod-cidr 10.244.0.0/24", "has addresses for 253 pods");
+    dir.fails("config show init --audit-policy-file config.yaml", "--audit-policy-file");
+    assert!(dir.succeeds("config show init --audit-webhook-config-file absent").contains("were not all checked"));
 
     let _running = dir.start_with(&dir.path("data"), &["--config", &dir.path("config.yaml").to_string_lossy()]);
     assert!(dir.path("audit.log").exists());
@@ -47,7 +50,19 @@ fn a_cluster_runs_from_files_as_they_were_saved() -> anyhow::Result<()> {
         std::fs::write(dir.path("saved"), saved)?;
         dir.succeeds("kubectl --kubeconfig saved get namespaces");
     }
-    issues_kubeconfigs(&dir)
+    issues_kubeconfigs(&dir)?;
+    a_dry_run_tries_the_key_on_the_store(&dir)
+}
+
+fn a_dry_run_tries_the_key_on_the_store(dir: &TestDir) -> anyhow::Result<()> {
+    let dry_run = "up --no-node --data-dir data --dry-run";
+    dir.succeeds("kubectl -n kube-public create secret generic a --from-literal a=b");
+    dir.succeeds(dry_run);
+
+    std::fs::write(dir.path("data/pki/encryption.key"), format!("{}=\n", "A".repeat(43)))?;
+    dir.fails(dry_run, "start once with --accept-data-loss");
+    dir.succeeds(&format!("{dry_run} --accept-data-loss"));
+    Ok(())
 }
 
 #[test]

@@ -9,7 +9,7 @@ use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::Node;
 use coracle_bootstrap::{CertificateKey, ClusterSettings, DataDir, FORMAT_VERSION, InitSettings, StackedMember};
 use coracle_client::{Api, Client, ClientConfig, DeleteParams, Patch, PatchParams};
-use coracle_instance::NodeOptions;
+use coracle_instance::NodeConfig;
 use coracle_instance::cluster_network::ClusterNetwork;
 use coracle_instance::nodes::{addresses_of, is_ready};
 use coracle_join::{Discovery, api_servers, registration};
@@ -35,7 +35,7 @@ pub struct Joining {
     /// The name of the Node and of the etcd member.
     pub node_name: String,
     /// The options that the Node is registered with.
-    pub node: NodeOptions,
+    pub node: NodeConfig,
     /// The address of the API server and of etcd; `None` for the Node's.
     pub advertise_address: Option<IpAddr>,
     /// `None` for the `etcd` in `$PATH`.
@@ -49,7 +49,7 @@ pub struct Joining {
 #[coracle_tasks::boxed]
 pub async fn enroll(data_dir: &DataDir, joining: &Joining) -> Result<()> {
     let Joining { discovery, node_name, node, .. } = joining;
-    coracle_instance::host_address::validate_node_ips(&node.ips)?;
+    coracle_instance::host_address::validate_node_ips(&node.kubelet.node_ips)?;
     let (ca_pem, bootstrap) = coracle_join::connect(discovery).await?;
     let network = coracle_join::fetch_network(&bootstrap, discovery).await?;
     let shared = Shared::download(&bootstrap, &joining.key).await?;

@@ -7,7 +7,6 @@ use anyhow::{Context as _, Result, bail, ensure};
 use coracle_bootstrap::{ClusterSettings, NetworkSettings, SecondaryFamily};
 use coracle_network::overlay;
 use coracle_plan_controllers::node_ipam::NodeIpam;
-use coracle_plan_host::mtu::IPV6_MIN;
 use ipnet::IpNet;
 
 use crate::names::comma_separated;
@@ -149,17 +148,6 @@ impl ClusterNetwork {
     pub fn nodes_max(&self) -> usize {
         let bits = prefixes(&self.cluster_cidr).0.saturating_sub(self.cluster_cidr.prefix_len());
         1_usize.checked_shl(bits.into()).unwrap_or(usize::MAX)
-    }
-
-    /// Fails if `--pod-mtu` does not suit the cluster.
-    pub fn check_pod_mtu(&self, mtu: Option<u32>) -> Result<()> {
-        let Some(mtu) = mtu else { return Ok(()) };
-        let is_cni = self.overlay.backend.as_deref() == Some(overlay::Backend::Cni.name());
-        ensure!(!is_cni, "--pod-mtu does not apply to --network cni: set the MTU in the plugin's configuration");
-
-        let has_ipv6 = self.cluster_cidrs().iter().any(|cidr| cidr.addr().is_ipv6());
-        ensure!(!has_ipv6 || mtu >= IPV6_MIN, "--pod-mtu {mtu}: pods with IPv6 need an MTU of at least {IPV6_MIN}");
-        Ok(())
     }
 
     /// Fails if a machine's address lies in one of the cluster's networks.

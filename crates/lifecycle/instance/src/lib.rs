@@ -30,7 +30,7 @@ pub use host_address::is_local;
 pub use host_resources::HostCluster;
 pub use names::{HostNames, Names, default_node_name, instance_name, is_root};
 pub use no_network::NoNetwork;
-pub use options::{NodeOptions, Registries};
+pub use options::{NetworkOptions, NodeConfig, Registries, RuntimeOptions};
 pub use scope::{STOP_TIMEOUT, Scope};
 pub use step::Step;
 pub use stop::stop_pods;

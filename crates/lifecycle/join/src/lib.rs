@@ -21,7 +21,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use coracle_api_types::k8s_openapi::api::core::v1::Node;
 use coracle_bootstrap::{ClusterSettings, DataDir, FORMAT_VERSION};
 use coracle_client::{Api, Client, ClientConfig};
-use coracle_instance::NodeOptions;
+use coracle_instance::NodeConfig;
 use coracle_instance::cluster_network::ClusterNetwork;
 use coracle_pki::BootstrapToken;
 
@@ -92,8 +92,8 @@ pub fn is_member(data_dir: &DataDir, node_name: Option<&str>) -> Result<bool> {
 
 /// Checks that this machine can join, and stores its client certificate and settings. The caller must hold the data
 /// directory's lock.
-pub async fn enroll(data_dir: &DataDir, discovery: &Discovery, node_name: &str, options: &NodeOptions) -> Result<()> {
-    coracle_instance::host_address::validate_node_ips(&options.ips)?;
+pub async fn enroll(data_dir: &DataDir, discovery: &Discovery, node_name: &str, options: &NodeConfig) -> Result<()> {
+    coracle_instance::host_address::validate_node_ips(&options.kubelet.node_ips)?;
     let (ca_pem, bootstrap) = connect(discovery).await?;
     let (network, ips) = check_network(&bootstrap, discovery, node_name, options).await?;
     // An interrupted attempt may have registered a Node.
@@ -117,8 +117,8 @@ pub async fn enroll(data_dir: &DataDir, discovery: &Discovery, node_name: &str, 
 }
 
 /// Makes the checks of [`enroll`], and changes nothing. Returns the warnings that a start would give.
-pub async fn check_join(discovery: &Discovery, node_name: &str, options: &NodeOptions) -> Result<Vec<String>> {
-    coracle_instance::host_address::validate_node_ips(&options.ips)?;
+pub async fn check_join(discovery: &Discovery, node_name: &str, options: &NodeConfig) -> Result<Vec<String>> {
+    coracle_instance::host_address::validate_node_ips(&options.kubelet.node_ips)?;
     let (_, bootstrap) = connect(discovery).await?;
     let (network, ips) = check_network(&bootstrap, discovery, node_name, options).await?;
     check_name(&bootstrap, node_name, &ips).await?;
@@ -133,7 +133,7 @@ async fn check_network(
     bootstrap: &Client,
     discovery: &Discovery,
     node_name: &str,
-    options: &NodeOptions,
+    options: &NodeConfig,
 ) -> Result<(ClusterNetwork, Vec<IpAddr>)> {
     let network = fetch_network(bootstrap, discovery).await?;
     coracle_network::overlay::preflight(network.overlay_config(node_name)?.backend).await?;

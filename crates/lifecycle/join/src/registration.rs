@@ -8,7 +8,7 @@ use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::{ConfigMap, Node};
 use coracle_bootstrap::ClusterSettings;
 use coracle_client::{Api, Client, ListParams, Patch, PatchParams};
-use coracle_instance::NodeOptions;
+use coracle_instance::NodeConfig;
 use coracle_instance::cluster_network::{CONFIG_MAP, ClusterNetwork};
 use coracle_instance::host_address::AddressChooser;
 use coracle_instance::nodes::{AGENT_ANNOTATION, addresses_of, is_ready, pod_cidr_of};
@@ -40,13 +40,14 @@ pub async fn node_ips(chooser: &mut AddressChooser) -> Result<Vec<IpAddr>> {
 
 /// Returns the addresses of a machine that joins. Fails if they do not suit the cluster's network.
 pub async fn first_node_ips(
-    options: &NodeOptions,
+    options: &NodeConfig,
     network: &ClusterNetwork,
     route_target: Option<IpAddr>,
 ) -> Result<Vec<IpAddr>> {
-    let ips = node_ips(&mut AddressChooser::new(&options.ips, &network.cluster_cidrs(), route_target)).await?;
+    let ips =
+        node_ips(&mut AddressChooser::new(&options.kubelet.node_ips, &network.cluster_cidrs(), route_target)).await?;
     network.check_addresses(&ips)?;
-    network.check_pod_mtu(options.pod_mtu)?;
+    options.check_network(network)?;
     coracle_instance::host_network::check_mtu(network, &ips).await?;
     Ok(ips)
 }
@@ -66,8 +67,8 @@ pub(crate) fn check_name_is_free(node: &Node, ips: &[IpAddr], own_uid: Option<&s
 }
 
 /// Fails if the API server has left an address of `--node-external-ip` out of the registered Node.
-pub fn check_external_ips(node: &Node, options: &NodeOptions) -> Result<()> {
-    match options.external_ips.iter().find(|ip| !addresses_of(node).any(|listed| listed == **ip)) {
+pub fn check_external_ips(node: &Node, options: &NodeConfig) -> Result<()> {
+    match options.kubelet.external_ips.iter().find(|ip| !addresses_of(node).any(|listed| listed == **ip)) {
         Some(ip) => bail!(
             "--node-external-ip {ip} belongs to another node, an API server or the cluster's networks: machines that share a NAT address join with --behind-nat instead; if that node is gone, delete it"
         ),
@@ -81,26 +82,27 @@ pub fn check_external_ips(node: &Node, options: &NodeOptions) -> Result<()> {
 pub async fn register(
     client: &Client,
     settings: &ClusterSettings,
-    options: &NodeOptions,
+    options: &NodeConfig,
     ips: &[IpAddr],
     kubelet_port: u16,
 ) -> Result<Node> {
     let api = Api::<Node>::all(client);
     let name = &settings.node_name;
     let internal = ips.iter().map(|ip| json!({"type": "InternalIP", "address": ip.to_string()}));
-    let external = options.external_ips.iter().map(|ip| json!({"type": "ExternalIP", "address": ip.to_string()}));
+    let external =
+        options.kubelet.external_ips.iter().map(|ip| json!({"type": "ExternalIP", "address": ip.to_string()}));
     let addresses: Vec<_> = internal.chain(external).chain([json!({"type": "Hostname", "address": name})]).collect();
     let status = json!({"addresses": addresses, "daemonEndpoints": {"kubeletEndpoint": {"Port": kubelet_port}}});
     let mut node = json!({
         "apiVersion": "v1", "kind": "Node",
-        "metadata": {"name": name, "labels": options.labels, "annotations": {
+        "metadata": {"name": name, "labels": options.kubelet.labels, "annotations": {
             AGENT_ANNOTATION: env!("CARGO_PKG_VERSION"),
             "volumes.kubernetes.io/controller-managed-attach-detach": "true",
         }},
-        "spec": {"taints": options.cloud.with_taint(&options.taints), "providerID": options.cloud.provider_id},
+        "spec": {"taints": options.kubelet.cloud.with_taint(&options.kubelet.taints), "providerID": options.kubelet.cloud.provider_id},
         "status": status,
     });
-    if let (key, Some(value)) = options.cloud.annotation() {
+    if let (key, Some(value)) = options.kubelet.cloud.annotation() {
         node["metadata"]["annotations"][key] = value.into();
     }
     let behind_nat = settings.behind_nat.then_some("true");
@@ -114,7 +116,7 @@ pub async fn register(
     };
     check_name_is_free(&existing, ips, settings.node_uid.as_deref())?;
     let mut patch = json!({"metadata": {"annotations": {BEHIND_NAT_ANNOTATION: behind_nat}}});
-    if !options.cloud.is_external {
+    if !options.kubelet.cloud.is_external {
         patch["status"] = status;
     }
     let update = async { api.patch_status(name, &Patch::Merge(patch), &PatchParams::default()).await };

@@ -75,6 +75,16 @@ pub fn check(
     check_not_embedded(data_dir, accept_data_loss)
 }
 
+/// Fails if the cluster has an embedded store that is damaged, or that `encryption` cannot decrypt. The cluster may be running.
+pub async fn check_readable(data_dir: &DataDir, storage: &StorageOptions, encryption: Encryption) -> Result<()> {
+    let dir = data_dir.store();
+    if storage.location(data_dir)?.is_none() && Embedded::exists(&dir) {
+        let options = Options { seal: Some(Arc::new(encryption)), must_exist: true, ..Options::default() };
+        coracle_tasks::spawn_blocking(move || Embedded::read(&dir, &options)).await?.context("open the store")?;
+    }
+    Ok(())
+}
+
 fn check_not_embedded(data_dir: &DataDir, accept_data_loss: bool) -> Result<()> {
     ensure!(
         !Embedded::exists(&data_dir.store()) || EtcdLocation::load(data_dir)?.is_some(),

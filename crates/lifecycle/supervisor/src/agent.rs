@@ -38,7 +38,6 @@ use coracle_instance::reservations::Reservations;
 use coracle_instance::{Names, Step};
 use coracle_kubelet::{Kubelet, ServingTls};
 use coracle_network::{Network, Proto};
-use coracle_runtime::Runtime;
 use coracle_status::self_test::{self, SelfTest, TrialPod};
 use coracle_tasks::warn_limited;
 use tokio::sync::watch;
@@ -46,8 +45,9 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use self::clients::{Clients, Identity};
-use self::cri::{NodeRuntime, RuntimeSetup};
+use self::cri::NodeRuntime;
 use crate::AgentOptions;
+use crate::node::{self, Prepared};
 use crate::scope::ProcessScope;
 
 /// How long the node may take to become Ready.
@@ -83,28 +83,28 @@ pub(crate) struct AgentContext<'a> {
     pub config: &'a AgentConfig,
     pub names: &'a Names,
     pub host: &'a NodeHost,
-    pub runtime: &'a Arc<Runtime>,
+    pub runtime: &'a NodeRuntime,
     pub clients: &'a Clients,
     pub scope: &'a ProcessScope,
     /// Whether the plugins of CNI add-ons run for new pods.
     pub runs_cni_plugins: bool,
-    pub self_test: &'a Arc<SelfTest>,
+    pub self_test: Arc<SelfTest>,
 }
 
 impl AgentContext<'_> {
     /// Returns a pod that proves that the node can start one. `name` is that of the pod and its image.
-    fn trial_pod(&self, name: &'static str, runtime: &NodeRuntime) -> TrialPod {
+    fn trial_pod(&self, name: &'static str) -> TrialPod {
         let options = &self.config.options;
         TrialPod {
             name,
             node_name: self.config.settings.node_name.clone(),
-            binary: options.shim.clone(),
+            binary: options.node.shim.clone(),
             client: self.clients.client(Identity::Agent, name),
             has_cni_network: self.names.cni_cidrs.is_some(),
-            cni_conf_dir: self.runs_cni_plugins.then(|| options.cni.conf_dir.clone()),
-            has_remote_runtime: options.runtime.remote.is_some(),
-            store: runtime.builtin.images().clone(),
-            images: runtime.services(runtime.builtin.clone()).1,
+            cni_conf_dir: self.runs_cni_plugins.then(|| options.node.network.cni.conf_dir.clone()),
+            has_remote_runtime: options.node.runtime.remote.is_some(),
+            store: self.runtime.builtin.images().clone(),
+            images: self.runtime.services(self.runtime.builtin.clone()).1,
             runtime: tokio::runtime::Handle::current(),
         }
     }
@@ -135,13 +135,12 @@ impl NodeHost {
             bridge: coracle_instance::bridge::choose(names, &host).await?,
             host_sockets: guarded_sockets(config, names),
             reserved_ports: host_guard::reserved_ports(&config.settings)?,
-            redirectable_ports: config.options.host_guard.redirectable_ports.clone(),
             open_to_pods: host_guard::open_to_pods_of_node(&config.options, &config.data_dir),
-            mtu: config.options.node.pod_mtu,
             has_run: config.settings.begun && !config.settings.is_joining(),
             nodes_bridge: coracle_local_nodes::Switch::bridge(&config.settings),
             ..network_config(names, &config.data_dir)
         };
+        let network = config.options.node.network.apply(network);
         let network = Network::start(network, host).await.context("set up the pod network")?;
         let _ = scope.network.set(network.clone());
         ingress::reopen_ports(&ingress::server(&names.host.cgroup_root, &names.host.run_dir), &network).await;
@@ -191,7 +190,7 @@ fn guarded_sockets(config: &AgentConfig, names: &Names) -> Vec<(Proto, SocketAdd
     }
     // Added nodes reach the API at the host's addresses on their bridge.
     if let Some((api, gateway)) = config.api.zip(coracle_local_nodes::gateway(&config.settings)) {
-        let addresses = config.options.node.ips.iter().copied().chain([gateway]);
+        let addresses = config.options.node.kubelet.node_ips.iter().copied().chain([gateway]);
         sockets.extend(addresses.map(|address| (Proto::Tcp, SocketAddr::new(address, api.port()))));
     }
     sockets
@@ -240,12 +239,12 @@ impl Agent {
         let _ = std::fs::remove_file(coracle_instance::host_resources::released_marker(&config.data_dir));
         remove_disabled(config, names).await?;
         host_guard::record_open_to_pods(
-            config.options.host_guard.open_to_pods.as_ref(),
+            config.options.node.network.open_to_pods.as_ref(),
             &config.data_dir,
             &host.network,
         )?;
         let images =
-            open_images(&config.data_dir, config.options.registries.clone()).await.context("open the images")?;
+            open_images(&config.data_dir, config.options.node.registries.clone()).await.context("open the images")?;
         mirrors::start(&images, config, clients, scope);
         let node_name = &config.settings.node_name;
         let client = clients.client(Identity::Agent, "coracle-network");
@@ -256,7 +255,11 @@ impl Agent {
                 tracing::info!("CNI plugins get no hint about which iptables the host uses: {error:#}");
             }
             let state_dir = coracle_instance::configs::cni_state_dir(&config.data_dir);
-            let plugins = coracle_network::cni::Plugins::new(config.options.cni.clone(), names.pod_cidrs(), &state_dir);
+            let plugins = coracle_network::cni::Plugins::new(
+                config.options.node.network.cni.clone(),
+                names.pod_cidrs(),
+                &state_dir,
+            );
             Arc::new(plugins.report_pods_outside(cluster_cidrs.clone(), pods_outside.clone()))
         } else if config.settings.runs(Addon::NetworkPolicy) {
             network_policy::start(node_name, &names.host, host.network.clone(), client, scope)?
@@ -272,41 +275,27 @@ impl Agent {
         };
         let (pod_network, runs_cni_plugins) =
             cni_chain::around(pod_network, config, names, clients.client(Identity::Kubelet, "kubelet"), scope)?;
-        let options = &config.options.runtime;
-        let data_dir = &config.data_dir;
-        let shim = config.options.shim.as_path();
-        let kubelet_root = Some(coracle_instance::reservations::kubelet_dir(data_dir));
-        let setup = RuntimeSetup {
-            options,
-            data_dir,
-            shim,
+        let prepared = Prepared {
+            data_dir: &config.data_dir,
             names: &names.host,
             images,
-            kubelet_root,
             network: pod_network.clone(),
+            ips: host.ips.clone(),
+            tls,
+            client: clients.client(Identity::Kubelet, "kubelet"),
         };
-        let runtime = NodeRuntime::start(setup, scope).await?;
-        runtime.serve(&cri::socket_path(&names.host), scope)?;
-        if options.remote.is_some() && names.cni_cidrs.is_some() {
-            cri::remove_plugin(data_dir, &names.host)?;
-        } else if options.remote.is_some() {
-            cni::serve_plugin(&names.host, pod_network, scope).await?;
-            cri::install_plugin(&config.options.cni, shim, data_dir, &names.host)?;
-        }
-        let self_test = &start_self_test(config, names, host, probed_network, scope).await;
-        let context = AgentContext {
-            config,
-            names,
-            host,
-            runtime: &runtime.builtin,
-            clients,
-            scope,
-            runs_cni_plugins,
-            self_test,
+        let complete = async |runtime: &NodeRuntime| {
+            offer_network_to_remote_runtime(config, names, pod_network, scope).await?;
+            let self_test = start_self_test(config, names, host, probed_network, scope).await;
+            let context = AgentContext { config, names, host, runtime, clients, scope, runs_cni_plugins, self_test };
+            let upgrade = upgrade::Route::new(&context);
+            Ok((kubelet_settings(&context, upgrade.clone()).await?, (context.self_test, upgrade)))
         };
-        let upgrade = upgrade::Route::new(&context, &runtime);
-        let kubelet = start_kubelet(&context, &runtime, tls, upgrade.clone()).await?;
-        self_test.watch_pods(&kubelet, context.trial_pod("coracle-status", &runtime));
+        let (runtime, kubelet, (self_test, upgrade)) =
+            node::assemble(&config.options.node, prepared, scope, complete).await?;
+        let context =
+            AgentContext { config, names, host, runtime: &runtime, clients, scope, runs_cni_plugins, self_test };
+        context.self_test.watch_pods(&kubelet, context.trial_pod("coracle-status"));
         start_components(&context, pods_outside.subscribe()).await?;
         host_guard::mark_guarded(&names.host);
         Ok(Self { runtime, kubelet, upgrade })
@@ -375,6 +364,23 @@ async fn remove_disabled(config: &AgentConfig, names: &Names) -> Result<()> {
     Ok(())
 }
 
+/// A runtime in another process reaches the built-in network through a CNI plugin.
+async fn offer_network_to_remote_runtime(
+    config: &AgentConfig,
+    names: &Names,
+    pod_network: Arc<dyn coracle_cri::PodNetwork>,
+    scope: &ProcessScope,
+) -> Result<()> {
+    let node = &config.options.node;
+    if node.runtime.remote.is_some() && names.cni_cidrs.is_some() {
+        cri::remove_plugin(&config.data_dir, &names.host)?;
+    } else if node.runtime.remote.is_some() {
+        cni::serve_plugin(&names.host, pod_network, scope).await?;
+        cri::install_plugin(&node.network.cni, &node.shim, &config.data_dir, &names.host)?;
+    }
+    Ok(())
+}
+
 async fn start_self_test(
     config: &AgentConfig,
     names: &Names,
@@ -382,7 +388,7 @@ async fn start_self_test(
     pod_network: Option<Arc<dyn coracle_cri::PodNetwork>>,
     scope: &ProcessScope,
 ) -> Arc<SelfTest> {
-    let node = self_test::Config {
+    let probed = self_test::Config {
         data_dir: &config.data_dir,
         settings: &config.settings,
         names,
@@ -393,12 +399,12 @@ async fn start_self_test(
         host_network: host.network.clone(),
         pod_network,
     };
-    SelfTest::start(node, scope).await
+    SelfTest::start(probed, scope).await
 }
 
 /// Returns the name servers of pods.
 pub(crate) fn cluster_dns(config: &AgentConfig, names: &Names) -> Vec<IpAddr> {
-    let chosen = &config.options.kubelet.cluster_dns;
+    let chosen = &config.options.node.kubelet.cluster_dns;
     if chosen.is_empty() { vec![names.dns] } else { chosen.clone() }
 }
 
@@ -417,78 +423,62 @@ async fn start_components(context: &AgentContext<'_>, has_pods_outside: watch::R
     if config.settings.runs(Addon::Dns) {
         name_server::start(context).await?;
     }
-    control::serve(&context.config.settings.instance, context.runtime, Some(context.self_test.clone()), context.scope)
+    control::serve(
+        &context.config.settings.instance,
+        &context.runtime.builtin,
+        Some(context.self_test.clone()),
+        context.scope,
+    )
 }
 
-async fn start_kubelet(
-    context: &AgentContext<'_>,
-    node_runtime: &NodeRuntime,
-    tls: ServingTls,
-    upgrade: Arc<upgrade::Route>,
-) -> Result<Kubelet> {
-    let AgentContext { config, names, host, runtime, clients, scope, self_test, .. } = *context;
-    let root_dir = coracle_instance::reservations::kubelet_dir(&config.data_dir);
-    std::fs::create_dir_all(root_dir.join("pods")).with_context(|| format!("create {}", root_dir.display()))?;
-    host.reservations.expose_root(&config.data_dir).await?;
+/// Prepares the host for the kubelet, and returns its settings with the agent's part of them.
+async fn kubelet_settings(context: &AgentContext<'_>, upgrade: Arc<upgrade::Route>) -> Result<coracle_kubelet::Config> {
+    let AgentContext { config, names, host, runtime, scope, .. } = *context;
+    node::create_root(&config.data_dir, &host.reservations).await?;
     let options = &config.options;
     if let Some(address) = options.kubelet_addresses.healthz {
         crate::standalone::serve_kubelet_healthz(address, "--kubelet-healthz-port", scope).await?;
     }
     let exporter = coracle_backup::NodeData::start(
         &config.data_dir,
-        runtime.images().clone(),
+        runtime.builtin.images().clone(),
         options.containers,
-        options.shim.clone(),
+        options.node.shim.clone(),
         &names.host.run_dir,
     );
     // The added nodes of `up --nodes` have the flags and the cgroups of the first one's host.
     let is_added = coracle_instance::names::cluster_of(&config.data_dir).is_some();
-    let cgroup_root = options.runtime.cgroup_root.as_deref().filter(|_| !is_added);
-    let settings = coracle_kubelet::Config {
+    let cgroup_root = options.node.runtime.cgroup_root.as_deref().filter(|_| !is_added);
+    Ok(coracle_kubelet::Config {
         exporter: Some(Arc::new(exporter)),
         upgrader: Some(upgrade),
-        self_test: Some(self_test.clone()),
+        self_test: Some(context.self_test.clone()),
         // Another runtime has a store of its own.
-        shared_images: options.runtime.remote.is_none().then(|| shared_images::new(context)).transpose()?,
+        shared_images: options.node.runtime.remote.is_none().then(|| shared_images::new(context)).transpose()?,
         node_name: config.settings.node_name.clone(),
-        node_ips: host.ips.clone(),
         volumes_dir: Some(config.data_dir.volumes()),
         outer_fields: crate::standalone::address_fields(
             host.reservations.kubelet_listener.local_addr().ok(),
             options.kubelet_addresses.healthz,
         ),
-        runtime_cgroup: options.runtime.remote.is_none().then(|| names.host.shim_cgroup()),
-        external_ips: options.node.external_ips.clone(),
-        root_dir,
         stand_in: (!is_added).then(|| Arc::new(coracle_kubelet::StandIn::new(host.reservations.kubelet_root.clone()))),
         logs: host.reservations.logs.clone(),
         static_pod_dir: Some(static_pods::directory(config)),
         listener: Some(host.reservations.kubelet_listener.clone()),
         host_sockets: host_sockets(config, names),
-        tls: Some(tls),
         cgroup_root: coracle_instance::pod_cgroups::claim(&names.host, cgroup_root)?,
-        cgroup_driver: node_runtime.cgroup_driver(),
-        offers_gpus: !is_added && options.runtime.remote.is_none(),
-        node_credentials: options.registries.node_credentials.clone(),
-        credential_providers: options.registries.credential_providers.clone(),
         cluster_dns: cluster_dns(config, names),
         cluster_domain: config.settings.cluster_domain.clone(),
         annotations: node_annotations(context),
-        ..options.kubelet.clone()
-    };
-    let client = clients.client(Identity::Kubelet, "kubelet");
-    let (runtime, images) = node_runtime.services(runtime.clone());
-    let deps = coracle_kubelet::Deps { client, runtime, images };
-    let kubelet = Kubelet::start(settings, deps, scope.stop.clone()).await.context("start the kubelet")?;
-    scope.shutdown.get_or_init(|| kubelet.shutdown());
-    Ok(kubelet)
+        ..options.node.kubelet.clone()
+    })
 }
 
 fn start_overlay(context: &AgentContext<'_>) -> Result<()> {
     let AgentContext { config, host, clients, scope, .. } = *context;
     let mut overlay = coracle_instance::cluster_network::ClusterNetwork::of(&config.settings)?
         .overlay_config(&config.settings.node_name)?;
-    overlay.external_ips.clone_from(&config.options.node.external_ips);
+    overlay.external_ips.clone_from(&config.options.node.kubelet.external_ips);
     let client = clients.client(Identity::Agent, "coracle-network");
     let sockets = host_sockets(config, context.names);
     crate::load_balancer::start_node(
@@ -507,14 +497,13 @@ async fn start_proxy(context: &AgentContext<'_>, has_pods_outside: watch::Receiv
     let AgentContext { config, names, clients, scope, .. } = *context;
     let proxy = coracle_proxy::Config {
         host_sockets: guarded_sockets(config, names),
-        mode: config.options.proxy_backend.mode,
-        ipvs_scheduler: config.options.proxy_backend.ipvs_scheduler.clone(),
         healthz: Some(config.options.proxy.healthz),
         metrics: Some(config.options.proxy.metrics),
         unreachable_nodes: context.host.network.unreachable_nodes(),
         has_pods_outside,
         ..host_guard::proxy_config(&config.settings, &config.options, names, &config.etcd_servers)?
     };
+    let proxy = config.options.proxy_backend.apply(proxy);
     coracle_proxy::preflight(&proxy).await?;
     config.options.proxy_backend.tune_conntrack(&names.host, scope)?;
     let client = clients.client(Identity::Proxy, "kube-proxy");

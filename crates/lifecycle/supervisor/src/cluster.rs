@@ -59,10 +59,11 @@ impl Config {
         self.settings.init.is_some() && !self.etcd_servers().is_empty()
     }
 
-    /// Fails if the settings do not suit the host or the store.
+    /// Fails if the settings do not suit the pod CIDR, the host or the store.
     pub(crate) fn check(&self) -> Result<()> {
+        self.agent.node.check(Some(&self.settings.pod_cidr))?;
         if self.node {
-            self.agent.check_host()?;
+            self.agent.node.check_host()?;
         }
         crate::load_balancer::check(self)?;
         coracle_storage::check(&self.data_dir, &self.settings, &self.api.storage, self.accept_data_loss)
@@ -71,7 +72,7 @@ impl Config {
     /// Fails if this host cannot take part in the cluster's network.
     pub(crate) async fn check_network(&self, names: &Names, addresses: &HostAddresses) -> Result<()> {
         let network = coracle_instance::cluster_network::ClusterNetwork::of(&self.settings)?;
-        network.check_pod_mtu(self.agent.node.pod_mtu)?;
+        self.agent.node.check_network(&network)?;
         if self.settings.init.is_none() {
             return Ok(());
         }
@@ -109,9 +110,9 @@ impl Config {
         let open = crate::agent::host_guard::open_to_pods_of_node(&self.agent, &self.data_dir);
         let switch = if self.node { Switch::start(&self.data_dir, &self.settings, &open).await? } else { None };
         if let Some(switch) =
-            switch.as_ref().filter(|_| self.agent.node.ips.is_empty() && self.listen.ip().is_loopback())
+            switch.as_ref().filter(|_| self.agent.node.kubelet.node_ips.is_empty() && self.listen.ip().is_loopback())
         {
-            self.agent.node.ips = switch.host_ips();
+            self.agent.node.kubelet.node_ips = switch.host_ips();
         }
         Ok(switch)
     }
@@ -221,7 +222,8 @@ impl Cluster {
         let mut steps = Vec::new();
         // Bind before changing the host, so that a port conflict leaves nothing behind.
         let listener = listen(config.listen).await?;
-        let ipv6 = names.gateway.is_ipv6() || addresses.node.iter().chain(&config.agent.node.ips).any(IpAddr::is_ipv6);
+        let ipv6 = names.gateway.is_ipv6()
+            || addresses.node.iter().chain(&config.agent.node.kubelet.node_ips).any(IpAddr::is_ipv6);
         let ports = Listeners::bind(&config, ipv6).await?;
         let agent_config = config.agent_config(listener.local_addr()?, &ports);
         let mut host = None;
@@ -278,7 +280,7 @@ impl Cluster {
                 data_dir: self.config.data_dir.clone(),
                 settings: self.config.settings.clone(),
                 options: self.config.local_nodes.clone(),
-                resolv_conf: self.config.agent.kubelet.resolv_conf.clone(),
+                resolv_conf: self.config.agent.node.kubelet.resolv_conf.clone(),
             };
             let (nodes, steps) =
                 LocalNodes::start(&config, switch, self.control_plane.own_client(), port, &self.scope).await?;

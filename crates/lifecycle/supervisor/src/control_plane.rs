@@ -86,43 +86,42 @@ impl ControlPlane {
         };
         let store = coracle_storage::open(&store, Arc::clone(&encryption), &scope.storage, scope).await?;
         let listen_address = listener.local_addr()?;
-        let kubelets = Arc::new(Kubelets::new(credentials, config.api.kubelet_ca_bundle()?)?);
+        let mut loaded = config.api.load(&config.data_dir, credentials)?;
+        let kubelets = Arc::new(Kubelets::new(credentials, loaded.kubelet_ca_pem)?);
         let metrics = Arc::new(LocalMetrics::default());
         addresses::warn_of_unreachable_api(config, names);
         let (advertise, outside) = addresses.api_endpoints(config, names, listen_address.port());
         let nodes_gateway = config.local_nodes_gateway();
+        loaded.serving.tls.in_cluster_addresses =
+            config.node.then_some(names.gateway).into_iter().chain(nodes_gateway).collect();
         let server = Server::new(
             coracle_apiserver::Config {
                 serving: serving_certificate(&credentials.apiserver),
-                client_ca_pem: config.api.certificates.client_ca_bundle(&credentials.ca_cert_pem)?,
+                client_ca_pem: loaded.client_ca_pem,
                 cluster_ca_pem: credentials.ca_cert_pem.clone(),
                 front_proxy: Some(FrontProxy {
                     ca_pem: credentials.front_proxy_ca_cert_pem.clone(),
                     client: serving_certificate(&credentials.front_proxy_client),
                 }),
-                token_keys: Arc::new(config.api.accounts.keys(credentials)?),
-                tokens: config.api.accounts.config()?,
+                token_keys: Arc::new(loaded.token_keys),
+                tokens: loaded.tokens,
                 advertise,
                 external_address: outside,
                 service_cidr: names.service_cidr,
                 secondary_service_cidr: names.service_cidrs().get(1).copied(),
                 node_ports: config.api.node_ports.clone().unwrap_or(NODE_PORTS),
-                static_tokens: config.api.static_tokens()?,
+                static_tokens: loaded.static_tokens,
                 anonymous: config.api.anonymous(),
-                access: config.api.access(credentials)?,
-                audit: Some(config.api.audit(&config.data_dir)?),
+                access: loaded.access,
+                audit: Some(loaded.audit),
                 event_ttl: config.api.event_ttl.unwrap_or(EVENT_TTL),
                 nodes: kubelets.clone(),
                 pods: Arc::new(DirectDialer),
                 metrics: config.settings.runs(Addon::Metrics).then(|| metrics.clone() as _),
                 options: ServingOptions {
-                    tls: config
-                        .api
-                        .certificates
-                        .tls(config.node.then_some(names.gateway).into_iter().chain(nodes_gateway).collect())?,
                     omitted_roles: omitted_roles(config),
                     node_isolation: Some(node_isolation::policy(config, names)?),
-                    ..config.api.outgoing.add_to(&config.api.serving)?
+                    ..loaded.serving
                 },
                 encryption: Some(Arc::new(EncryptionStatus(encryption.clone()))),
             },

@@ -7,7 +7,7 @@ use coracle_instance::Names;
 use coracle_instance::configs::proxy_config;
 
 use crate::control_plane::addresses::HostAddresses;
-use crate::{Config, WorkerConfig};
+use crate::{ApiOptions, Config, WorkerConfig};
 
 impl Config {
     /// Fails if the host, a key, a file that a flag names or the etcd program would keep the cluster from starting.
@@ -19,15 +19,13 @@ impl Config {
 
         let has_keys = self.settings.begun && !self.accept_data_loss;
         let credentials = if has_keys { lasting_credentials(data_dir) } else { trial_credentials() }?;
-        api.read_encryption(&credentials.encryption_key)?;
-        api.kubelet_ca_bundle()?;
-        api.certificates.client_ca_bundle(&credentials.ca_cert_pem)?;
-        api.certificates.tls(Vec::new())?;
-        api.accounts.keys(&credentials)?;
-        api.accounts.config()?;
-        api.static_tokens()?;
-        check_webhooks(data_dir, &api.access(&credentials)?, &api.audit(data_dir)?)?;
-        api.outgoing.add_to(&api.serving)?;
+        let (encryption, _) = api.read_encryption(&credentials.encryption_key)?;
+        let loaded = api.load(data_dir, &credentials)?;
+        check_webhooks(data_dir, &loaded.access, &loaded.audit)?;
+        // An upgrade keeps the keys, and must not hold a second copy of all objects in memory.
+        if has_keys && !coracle_upgrade::offered::is_this_process(data_dir) {
+            coracle_storage::check_readable(data_dir, &api.storage, encryption).await?;
+        }
 
         if let Some(member) = StackedMember::load(data_dir)? {
             let known = Some(member.binary.as_path()).filter(|binary| binary.exists());
@@ -49,12 +47,19 @@ impl Config {
         }
 
         if self.node && self.settings.runs(Addon::Proxy) && coracle_instance::is_root() {
-            let mut proxy = proxy_config(&self.settings.node_name, &names);
-            proxy.mode = self.agent.proxy_backend.mode;
-            proxy.ipvs_scheduler.clone_from(&self.agent.proxy_backend.ipvs_scheduler);
+            let proxy = self.agent.proxy_backend.apply(proxy_config(&self.settings.node_name, &names));
             coracle_proxy::preflight(&proxy).await?;
         }
         Ok(())
+    }
+}
+
+impl ApiOptions {
+    /// Fails if a start would reject a file that these options name. It needs no cluster, and none of its keys.
+    pub fn check_files(&self, data_dir: &DataDir) -> Result<()> {
+        let credentials = trial_credentials()?;
+        self.read_encryption(&credentials.encryption_key)?;
+        self.load(data_dir, &credentials).map(drop)
     }
 }
 
@@ -62,7 +67,7 @@ impl WorkerConfig {
     /// Fails if the host or the node's credentials would keep the worker from starting again. With `may_rejoin`, it has
     /// a token that gets it new ones.
     pub fn check_restart(&self, may_rejoin: bool) -> Result<()> {
-        self.agent.check_host()?;
+        self.agent.node.check_host()?;
         self.agent.check_files(&self.data_dir)?;
         if !may_rejoin {
             coracle_join::Membership::load(&self.data_dir)?.client_config()?;

@@ -9,11 +9,11 @@ impl AgentOptions {
     /// Fails if a seccomp profile, a CDI spec or a `hosts.toml` is refused. The node would start, but its pods might not.
     pub fn check_files(&self, data_dir: &DataDir) -> Result<()> {
         // Another runtime reads these files by its own rules.
-        if self.runtime.remote.is_some() {
+        if self.node.runtime.remote.is_some() {
             return Ok(());
         }
         let mut refusals = coracle_runtime::refused_files(&data_dir.node().join("kubelet/seccomp"));
-        refusals.extend(coracle_image::refused_hosts_files(&self.registries.hosts_dirs));
+        refusals.extend(coracle_image::refused_hosts_files(&self.node.registries.hosts_dirs));
         ensure!(refusals.is_empty(), "{}: correct or remove the file", refusals.join("; "));
         Ok(())
     }

@@ -76,7 +76,7 @@ impl Worker {
             // The address of `--node-ip` may come from a DHCP server that is down.
             coracle_host::cgroup::Cgroups::discover()?;
         } else {
-            config.agent.check_host()?;
+            config.agent.node.check_host()?;
         }
         let mut member = Membership::load(&config.data_dir)?;
         if coracle_bootstrap::is_copy(&config.data_dir, &member.settings) {
@@ -114,7 +114,7 @@ impl Worker {
         check_network(config, &member).await?;
         let (chooser, ips) = first_addresses(config, &member, is_online).await?;
         member.settings.behind_nat = config.behind_nat.unwrap_or(member.settings.behind_nat);
-        let ipv6 = ips.iter().chain(&options.node.ips).any(IpAddr::is_ipv6);
+        let ipv6 = ips.iter().chain(&options.node.kubelet.node_ips).any(IpAddr::is_ipv6);
         let reservations = Reservations::acquire(data_dir, &member.settings.instance, ipv6).await?;
         let reservations = reservations.listen_on(options.kubelet_addresses.ip, options.kubelet_addresses.port)?;
         let mut steps = Vec::new();
@@ -358,7 +358,7 @@ async fn follow_addresses(
 
 /// Checks the flags and the host against the cluster's network.
 async fn check_network(config: &WorkerConfig, member: &Membership) -> Result<()> {
-    ClusterNetwork::of(&member.settings)?.check_pod_mtu(config.agent.node.pod_mtu)?;
+    config.agent.node.check_network(&ClusterNetwork::of(&member.settings)?)?;
     for warning in coracle_instance::host_network::range_warnings(&member.settings).await? {
         tracing::warn!("{warning}");
     }
@@ -373,11 +373,15 @@ async fn first_addresses(
 ) -> Result<(AddressChooser, Vec<IpAddr>)> {
     let Membership { settings, certificates, .. } = member;
     let node = &config.agent.node;
-    let chooser = AddressChooser::new(&node.ips, &ClusterNetwork::of(settings)?.cluster_cidrs(), settings.route_target);
+    let chooser = AddressChooser::new(
+        &node.kubelet.node_ips,
+        &ClusterNetwork::of(settings)?.cluster_cidrs(),
+        settings.route_target,
+    );
     let certified = certificates.load(Purpose::Serving).map(|serving| serving.info.ip_addresses).unwrap_or_default();
     let mut chooser = chooser.resume(&config.data_dir, &certified);
 
-    let is_present = coracle_instance::host_address::validate_node_ips(&node.ips);
+    let is_present = coracle_instance::host_address::validate_node_ips(&node.kubelet.node_ips);
     let detected = registration::node_ips(&mut chooser).await;
     if is_online || !settings.begun {
         return Ok((chooser, is_present.and(detected)?));

@@ -3,9 +3,8 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Result, bail};
 use clap::Args;
-use coracle_kubelet::Config as KubeletSettings;
 use coracle_supervisor::standalone::KubeletConfig;
 use coracle_well_known::ports;
 
@@ -93,9 +92,11 @@ impl KubeletFlags {
         if certificates.rotate_server_certificates && certificates.tls_cert_file.is_some() {
             bail!("--rotate-server-certificates and --tls-cert-file exclude each other");
         }
-        let mut settings = KubeletSettings { node_name: self.name.node_name()?, ..self.settings.settings(None)? };
+        let mut node = self.settings.config(&data_dir)?;
+        let settings = &mut node.kubelet;
+        settings.node_name = self.name.node_name()?;
         let version_min = certificates.tls_min_version.as_deref();
-        restrict_tls(&mut settings, version_min, &certificates.tls_cipher_suites, &certificates.tls_curve_preferences)?;
+        restrict_tls(settings, version_min, &certificates.tls_cipher_suites, &certificates.tls_curve_preferences)?;
 
         let connection = self.connection.connection();
         let has_server = connection.kubeconfig.is_some() || std::env::var_os("KUBERNETES_SERVICE_HOST").is_some();
@@ -106,9 +107,6 @@ impl KubeletFlags {
 
         Ok(KubeletConfig {
             connection,
-            registries: self.settings.registries.resolve(data_dir.root(), |name| std::env::var(name).ok())?,
-            shim: std::env::current_exe().context("find this binary")?,
-            runtime: self.settings.runtime.options()?,
             listen: SocketAddr::new(self.address, self.port),
             healthz: (self.healthz_port != 0).then_some(SocketAddr::new(self.healthz_bind_address, self.healthz_port)),
             bootstrap_kubeconfig: certificates.bootstrap_kubeconfig,
@@ -118,7 +116,7 @@ impl KubeletFlags {
             certificate: key_pair(certificates.tls_cert_file, certificates.tls_private_key_file),
             client_ca_file: certificates.client_ca_file,
             data_dir,
-            settings,
+            node,
         })
     }
 

@@ -112,9 +112,7 @@ pub struct NetworkFlags {
     #[arg(long)]
     network_cross_subnet: bool,
     #[command(flatten)]
-    mtu: crate::flags::overlay::MtuFlag,
-    #[command(flatten)]
-    cni: crate::flags::overlay::CniFlags,
+    pod_network: crate::flags::pod_network::PodNetworkFlags,
     #[command(flatten)]
     host_guard: crate::flags::host_guard::HostGuardFlags,
     /// Address of /healthz, /readyz and /metrics.
@@ -133,9 +131,7 @@ impl NetworkFlags {
             connection: self.connection.connection(),
             data_dir: self.dir.data_dir()?,
             overlay: OverlayConfig { node_name, backend, cross_subnet, ..OverlayConfig::default() },
-            cni: self.cni.options()?,
-            mtu: self.mtu.pod_mtu,
-            host_guard: self.host_guard.options(),
+            options: self.pod_network.options(&self.host_guard)?,
             metrics: socket_address("--metrics-bind-address", &self.metrics_bind_address, 10262)?,
         })
     }

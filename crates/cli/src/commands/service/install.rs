@@ -61,7 +61,7 @@ pub async fn install_cluster(subcommand: &str, options: &Options, flags: Vec<Str
         options.backups.from.is_none(),
         "--from must not apply to every start: run `coracle up --from` once, stop it, and omit the flag here"
     );
-    options.validate()?;
+    options.check()?;
     systemd::check_available()?;
     let data_dir = options.data_dir()?;
     options.preflight(&data_dir)?;

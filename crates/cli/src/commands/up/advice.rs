@@ -24,9 +24,17 @@ pub(super) fn how_to_stop(data_dir: &DataDir, is_in_background: bool) -> String 
         Some(name) => format!("cluster rm {name}"),
         None => format!("reset --data-dir {}", shell_word(&root.to_string_lossy())),
     };
-    format!(
-        "Ctrl-C stops Coracle and leaves the pods running; the next start adopts them; `{coracle} {remove}` removes the cluster."
-    )
+    let stop = what_a_stop_does(crate::commands::service::is_supervised());
+    format!("{stop}; the next start adopts them; `{coracle} {remove}` removes the cluster.")
+}
+
+/// A service has no terminal, and its unit may have any name.
+pub fn what_a_stop_does(is_service: bool) -> &'static str {
+    if is_service {
+        "Stopping the service leaves the pods running"
+    } else {
+        "Ctrl-C stops Coracle and leaves the pods running"
+    }
 }
 
 /// Returns the words that run this program with sudo, whose search path is `path`. On RHEL that lacks `/usr/local/bin`.
@@ -41,6 +49,11 @@ fn with_sudo(path: &OsStr) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_terminal_is_told_of_ctrl_c() {
+        assert_eq!([false, true].map(|is_service| what_a_stop_does(is_service).contains("Ctrl-C")), [true, false]);
+    }
 
     #[test]
     fn a_program_that_sudo_does_not_find_is_named_by_its_path() -> std::io::Result<()> {

@@ -13,9 +13,9 @@ use crate::config::restored;
 pub(super) async fn restore(options: Options, is_init: bool) -> Result<Options> {
     let data_dir = options.data_dir()?;
     if options.backups.from.is_some() {
-        options.validate()?;
+        let checked = options.check()?;
         let role = Role { is_init, has_node: !options.no_node };
-        create_cluster(&options.backups, &data_dir, &options.requested(), &options.api.options()?, role).await?;
+        create_cluster(&options.backups, &data_dir, &options.requested(), &checked.api, role).await?;
     } else if !data_dir.exists() && data_dir.restoring().exists() {
         bail!(
             "a restore has not finished: repeat the command with --from. To start an empty cluster instead, remove {}",

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::ArgMatches;
 use coracle_bootstrap::{Addon, ClusterSettings, DataDir, FORMAT_VERSION};
 use coracle_instance::reservations::Defaults;
-use coracle_supervisor::{ApiOptions, Components, Config, SecurePorts};
+use coracle_supervisor::{AgentOptions, ApiOptions, Components, Config, SecurePorts};
 
 use super::{Options, network};
 use crate::commands::components::scheduler_config;
@@ -17,6 +17,16 @@ use crate::commands::rootless;
 use crate::flags::ip_families::{self, primary};
 use crate::flags::values::{absolute, address, check_node_name};
 use crate::settings::Stored;
+
+/// What the flags mean. A start, a dry run and `config show` all get it from [`Options::check`].
+pub struct Checked {
+    /// This machine's node.
+    pub agent: AgentOptions,
+    /// The API server.
+    pub api: ApiOptions,
+    parts: Components,
+    scheduler: coracle_scheduler::Config,
+}
 
 impl Options {
     /// Returns whether the cluster is to run pods.
@@ -55,11 +65,10 @@ impl Options {
         }
     }
 
-    /// Returns what identifies this machine to a cluster that it joins: its name, its node and its API server.
-    pub fn identity(&self, data_dir: &DataDir) -> Result<(String, coracle_instance::NodeOptions, ApiOptions)> {
+    /// Returns the name under which this machine joins a cluster.
+    pub fn node_name(&self) -> Result<String> {
         let name = self.node_name.clone().unwrap_or_else(coracle_instance::default_node_name);
-        check_node_name(&name)?;
-        Ok((name, self.agent.options(data_dir, None)?.node, self.api.options()?))
+        check_node_name(&name).map(|()| name)
     }
 
     /// Returns whether the flags or the data directory name an etcd.
@@ -68,15 +77,30 @@ impl Options {
         Ok(stored.is_some() || !self.api.options()?.storage.servers.is_empty())
     }
 
-    /// Checks the flags as far as that is possible without starting.
-    pub fn validate(&self) -> Result<()> {
+    /// Parses and checks the flags, as far as that is possible without the cluster's settings.
+    pub fn check(&self) -> Result<Checked> {
         tracing_subscriber::EnvFilter::try_new(&self.log).context("--log")?;
         check_settings(self)?;
-        self.backups.schedule()?;
-        self.acme.config(!self.disable.has_ingress())?;
-        scheduler_config::load("--scheduler-config", self.scheduler_config.as_deref())?;
-        self.load_balancer(&self.agent.options(&self.data_dir()?, primary(&self.pod_cidr))?)?;
-        self.api_options().map(drop)
+        let backups = self.backups.schedule()?;
+        let acme = self.acme.config(!self.disable.has_ingress())?;
+        let scheduler = scheduler_config::load_embedded(self.scheduler_config.as_deref())?;
+        let agent = AgentOptions { published: self.publish.published(), ..self.agent.options(&self.data_dir()?)? };
+        agent.node.check(primary(&self.pod_cidr))?;
+
+        let parts = Components {
+            scheduler: !self.no_scheduler,
+            controllers: !self.no_controllers,
+            ingress: !self.disable.has_ingress(),
+            acme,
+            load_balancer: self.load_balancer(&agent)?,
+            registry_port: self.registry.port(),
+            controller_settings: self.controllers.settings(self.node_monitor_grace_period),
+            secure_ports: SecurePorts {
+                scheduler: self.scheduler_secure_port,
+                controller_manager: self.controller_manager_secure_port,
+            },
+        };
+        Ok(Checked { agent, api: ApiOptions { backups, ..self.api_options()? }, parts, scheduler })
     }
 
     fn api_options(&self) -> Result<ApiOptions> {
@@ -91,21 +115,21 @@ impl Options {
     /// Makes the checks that come before a start, and prints the settings.
     pub async fn dry_run(&self, init: Option<&InitFlags>) -> Result<ExitCode> {
         let data_dir = self.data_dir()?;
-        self.validate()?;
+        let checked = self.check()?;
         crate::commands::restore::open_for_cluster(&self.backups, &data_dir, &self.requested())?;
         self.kubeconfigs.targets()?;
         self.preflight(&data_dir)?;
         let defaults = find_defaults(self, &data_dir).await?;
         let settings = resolve_settings(self, init, &data_dir, &defaults).await?;
         network::warn_of_ranges(self.has_node(), &settings).await?;
-        let agent = self.agent.options(&data_dir, Some(&settings.pod_cidr))?;
         if !self.no_node {
-            agent.check_files(&data_dir)?;
+            checked.agent.check_files(&data_dir)?;
         }
         let listen = address(&settings.listen)?;
         let forward = if data_dir.lock_holder().is_none() { rootless::forward_api(listen)? } else { None };
         let listen = forward.as_ref().map_or(listen, |held| held.address);
-        cluster_config(self, init, &data_dir, settings, listen)?.check_start().await?;
+        let config = checked.into_config(self, init, &data_dir, settings, listen);
+        config.check_start().await?;
         let admin = || crate::commands::token::admin_client(&data_dir);
         coracle_supervisor::release_steps::check(&data_dir, init.is_some(), &admin).await?;
         if coracle_upgrade::offered::is_this_process(&data_dir) {
@@ -117,7 +141,7 @@ impl Options {
         }
 
         // A start logs this warning, but a dry run has no log.
-        let backups = self.backups.schedule()?;
+        let backups = &config.api.backups;
         if !backups.interval.is_zero()
             && let Err(error) = backups.destination.location().and(backups.destination.key())
         {
@@ -134,10 +158,10 @@ impl Options {
         }
     }
 
-    fn load_balancer(&self, agent: &coracle_supervisor::AgentOptions) -> Result<coracle_supervisor::LoadBalancer> {
+    fn load_balancer(&self, agent: &AgentOptions) -> Result<coracle_supervisor::LoadBalancer> {
         use coracle_supervisor::LoadBalancer;
         let is_disabled = self.disable.has_load_balancer();
-        match (is_disabled, agent.node.cloud.is_external, self.load_balancer_range.as_slice()) {
+        match (is_disabled, agent.node.kubelet.cloud.is_external, self.load_balancer_range.as_slice()) {
             (false, false, ranges) => Ok(LoadBalancer::BuiltIn(ranges.to_vec())),
             (true, _, []) => Ok(LoadBalancer::Disabled),
             (false, true, []) => Ok(LoadBalancer::External),
@@ -151,47 +175,36 @@ impl Options {
     }
 }
 
-/// Returns all that the components are started with.
-pub(super) fn cluster_config(
-    options: &Options,
-    init: Option<&InitFlags>,
-    data_dir: &DataDir,
-    settings: ClusterSettings,
-    listen: SocketAddr,
-) -> Result<Config> {
-    let mut agent = options.agent.options(data_dir, Some(&settings.pod_cidr))?;
-    agent.published = options.publish.published();
-    let load_balancer = options.load_balancer(&agent)?;
-    let mut config = Config {
-        listen,
-        data_dir: data_dir.clone(),
-        agent,
-        settings,
-        node: !options.no_node,
-        local_nodes: options.local_nodes.options(),
-        simulated_nodes: options.simulated.options(),
-        parts: Components {
-            scheduler: !options.no_scheduler,
-            controllers: !options.no_controllers,
-            ingress: !options.disable.has_ingress(),
-            acme: options.acme.config(!options.disable.has_ingress())?,
-            load_balancer,
-            registry_port: options.registry.port(),
-            controller_settings: options.controllers.settings(options.node_monitor_grace_period),
-            secure_ports: SecurePorts {
-                scheduler: options.scheduler_secure_port,
-                controller_manager: options.controller_manager_secure_port,
-            },
-        },
-        api: ApiOptions { backups: options.backups.schedule()?, ..options.api_options()? },
-        scheduler: scheduler_config::load_embedded(options.scheduler_config.as_deref())?,
-        accept_data_loss: options.accept_data_loss,
-    };
-    config.api.accounts.use_domain(&config.settings.cluster_domain);
-    if let Some(init) = init {
-        init.configure_storage(&mut config.api.storage);
+impl Checked {
+    /// Adds the cluster's settings, and returns all that the components are started with.
+    pub(super) fn into_config(
+        self,
+        options: &Options,
+        init: Option<&InitFlags>,
+        data_dir: &DataDir,
+        settings: ClusterSettings,
+        listen: SocketAddr,
+    ) -> Config {
+        let Self { agent, mut api, parts, scheduler } = self;
+        api.accounts.use_domain(&settings.cluster_domain);
+        if let Some(init) = init {
+            init.configure_storage(&mut api.storage);
+        }
+
+        Config {
+            listen,
+            data_dir: data_dir.clone(),
+            agent,
+            settings,
+            node: !options.no_node,
+            local_nodes: options.local_nodes.options(),
+            simulated_nodes: options.simulated.options(),
+            parts,
+            api,
+            scheduler,
+            accept_data_loss: options.accept_data_loss,
+        }
     }
-    Ok(config)
 }
 
 /// Chooses a free port and free networks for a new cluster.
@@ -243,12 +256,10 @@ pub(super) async fn resolve_settings(
     data_dir: &DataDir,
     defaults: &Defaults,
 ) -> Result<ClusterSettings> {
-    check_settings(options)?;
     ensure!(
         init.is_none() || !options.publish.is_given(),
         "--publish is for `coracle up`: a cluster of several machines serves at its nodes' addresses"
     );
-    options.agent.kubelet.resolve(None)?;
     let text = |value: &Option<String>, fallback: &str| value.clone().unwrap_or_else(|| fallback.to_owned());
     let [pod_cidr, service_cidr] = network::primary_ranges(options, init, data_dir, &defaults.taken)?;
     let fresh = ClusterSettings {

@@ -21,9 +21,9 @@ pub(super) fn around(
     kubelet_client: coracle_client::Client,
     scope: &Scope,
 ) -> Result<(Arc<dyn PodNetwork>, bool)> {
-    let cni = &config.options.cni;
+    let cni = &config.options.node.network.cni;
     let state_dir = coracle_instance::configs::cni_state_dir(&config.data_dir);
-    if names.cni_cidrs.is_some() || config.options.runtime.remote.is_some() {
+    if names.cni_cidrs.is_some() || config.options.node.runtime.remote.is_some() {
         ensure!(
             cni.is_chained != Some(true),
             "omit --cni-chain: with --network cni or --container-runtime-endpoint, all plugins of the configuration run anyway"
@@ -61,7 +61,7 @@ fn owns_machine(config: &AgentConfig, names: &Names) -> bool {
     let is_server = config.settings.init.is_some() || is_worker || crate::is_service();
 
     // An ordinary user's node and those of `--nodes` share the machine's files, but not its network.
-    let conf_dir = &config.options.cni.conf_dir;
+    let conf_dir = &config.options.node.network.cni.conf_dir;
     let [own, first] = ["self", "1"].map(|pid| std::fs::read_link(format!("/proc/{pid}/ns/net")).ok());
     let has_own_files = own == first || *conf_dir != Config::default().conf_dir;
 
@@ -72,7 +72,7 @@ fn owns_machine(config: &AgentConfig, names: &Names) -> bool {
 
 /// Writes the files, and returns whether there is a configuration. A read-only `/etc` stops only a node that has the flag.
 fn install(config: &AgentConfig, socket: &Path, state_dir: &Path) -> Result<bool> {
-    let cni = &config.options.cni;
+    let cni = &config.options.node.network.cni;
     let found = if cni.is_chained.is_some() { Found::Prepared } else { Found::LeftBehind };
     if let Err(error) = offer::install_config(&cni.conf_dir.join(chain::FILE), socket, state_dir, found) {
         let message = format!("--cni-chain: write to {} (see --cni-conf-dir): {error}", cni.conf_dir.display());
@@ -83,7 +83,7 @@ fn install(config: &AgentConfig, socket: &Path, state_dir: &Path) -> Result<bool
 
     // Without a record, the files are those of another node on this machine.
     if let Some(dir) = cni.bin_dirs.first().filter(|_| offer::recorded_config(state_dir).is_some())
-        && let Err(error) = offer::install_plugin(&dir.join(offer::PLUGIN), &config.options.shim, state_dir)
+        && let Err(error) = offer::install_plugin(&dir.join(offer::PLUGIN), &config.options.node.shim, state_dir)
     {
         tracing::warn!(%error, "failed to write the CNI plugin to {}, which Multus needs: set --cni-bin-dir", dir.display());
     }

@@ -2,7 +2,6 @@
 
 mod cni;
 
-use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,7 +13,7 @@ use coracle_cri::{CgroupDriver, ImageService, PodNetwork, RuntimeService};
 use coracle_cri_grpc::{RemoteConfig, RemoteRuntime};
 use coracle_image::ImageStore;
 use coracle_instance::remote_runtime::Record;
-use coracle_instance::{HostNames, NoNetwork, Scope};
+use coracle_instance::{HostNames, NoNetwork, RuntimeOptions, Scope};
 use coracle_runtime::Runtime;
 
 pub(crate) use self::cni::{install_plugin, remove_plugin};
@@ -23,21 +22,6 @@ use crate::scope::ProcessScope;
 /// How long a start waits for a runtime in another process, which may be starting too.
 const CONNECT_WAIT_MAX: Duration = Duration::from_secs(60);
 const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(200);
-
-/// Which runtime runs a node's pods.
-#[derive(Debug, Clone, Default)]
-pub struct RuntimeOptions {
-    /// `None` selects the built-in runtime.
-    pub remote: Option<RemoteConfig>,
-    /// That of `remote`, if it is too old to report it.
-    pub cgroup_driver: Option<CgroupDriver>,
-    /// The cgroup in which `kubepods` is to be.
-    pub cgroup_root: Option<String>,
-    /// The built-in runtime's OCI runtimes, by RuntimeClass handler. The empty name is the default handler.
-    pub oci_runtimes: BTreeMap<String, PathBuf>,
-    /// Whether SELinux confines the built-in runtime's containers. `None` keeps the data directory's setting.
-    pub selinux: Option<bool>,
-}
 
 /// What a node's runtime is started with.
 pub(crate) struct RuntimeSetup<'a> {

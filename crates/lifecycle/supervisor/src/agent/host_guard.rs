@@ -34,7 +34,7 @@ pub(crate) fn proxy_config(
     Ok(coracle_proxy::Config {
         reserved_ports: reserved_ports(settings)?,
         servers: urls.chain(endpoint.and_then(|endpoint| host_and_port(&endpoint, api_port))).collect(),
-        redirectable_ports: options.host_guard.redirectable_ports.clone(),
+        redirectable_ports: options.node.network.redirectable_ports.clone(),
         ..coracle_instance::configs::proxy_config(&settings.node_name, names)
     })
 }
@@ -104,7 +104,7 @@ pub(crate) fn open_to_pods(chosen: Option<&OpenToPods>, data_dir: &DataDir, ran_
 
 /// Like [`open_to_pods`], for a node with the built-in runtime that has not started yet.
 pub(crate) fn open_to_pods_of_node(options: &AgentOptions, data_dir: &DataDir) -> OpenToPods {
-    open_to_pods(options.host_guard.open_to_pods.as_ref(), data_dir, data_dir.node().join("runtime").exists())
+    open_to_pods(options.node.network.open_to_pods.as_ref(), data_dir, data_dir.node().join("runtime").exists())
 }
 
 /// Remembers the outcome of [`open_to_pods`], or warns if it was not chosen and opens the firewall.

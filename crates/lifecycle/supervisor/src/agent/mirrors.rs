@@ -18,7 +18,7 @@ pub(super) fn start(images: &ImageStore, config: &AgentConfig, clients: &Clients
     }
 
     let may_have_joined = config.api.is_none() || config.settings.init.is_some();
-    if !may_have_joined || !config.options.registries.mirrors.is_empty() {
+    if !may_have_joined || !config.options.node.registries.mirrors.is_empty() {
         save(images, "");
         return;
     }

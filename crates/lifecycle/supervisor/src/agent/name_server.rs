@@ -21,7 +21,7 @@ pub(super) async fn start(context: &AgentContext<'_>) -> Result<()> {
     let settings = coracle_dns::Config {
         cluster_networks: networks.iter().map(|network| (network.addr(), network.prefix_len())).collect(),
         listen: vec![SocketAddr::new(names.gateway, DNS_PORT)],
-        upstreams: coracle_dns::Upstreams::ResolvConf(config.options.kubelet.resolv_conf.clone()),
+        upstreams: coracle_dns::Upstreams::ResolvConf(config.options.node.kubelet.resolv_conf.clone()),
         cluster_domain: config.settings.cluster_domain.clone(),
         host: Some(host_address(&config.data_dir, names.gateway)),
         ..coracle_dns::Config::default()

@@ -22,7 +22,7 @@ struct Peers {
 
 pub(super) fn new(context: &AgentContext<'_>) -> Result<Arc<dyn SharedImages>> {
     let AgentContext { config, runtime, clients, .. } = *context;
-    let images = runtime.images();
+    let images = runtime.builtin.images();
     let client = clients.client(Identity::Agent, "coracle-images");
     let is_worker = matches!(clients, Clients::Remote(_));
     let credentials = if is_worker {
@@ -46,7 +46,7 @@ pub(super) fn new(context: &AgentContext<'_>) -> Result<Arc<dyn SharedImages>> {
     });
     let engine = if has_others { None } else { engine_images(context) };
     if copier.is_some() || engine.is_some() {
-        context.scope.spawn("old image copies", super::old_copies::remove_periodically(runtime.clone()));
+        context.scope.spawn("old image copies", super::old_copies::remove_periodically(runtime.builtin.clone()));
     }
     let server = Server::new(images.clone(), (!is_worker).then_some(client), exchange).with_engine(engine.clone());
     Ok(Arc::new(Peers { server, copier, engine }))
@@ -65,7 +65,7 @@ fn engine_images(context: &AgentContext<'_>) -> Option<Arc<EngineImages>> {
     let kubelet = engine.node().join("kubelet");
     let is_public = Box::new(move |name: &str, id: &str| coracle_kubelet::is_image_public(&kubelet, name, id));
     let images = Arc::new(EngineImages::new(
-        context.runtime.images().clone(),
+        context.runtime.builtin.images().clone(),
         engine.node().join("images"),
         precedence,
         is_public,

@@ -17,7 +17,7 @@ const FILES_MAX: usize = 64;
 
 /// Returns the directory whose manifests run.
 pub(super) fn directory(config: &AgentConfig) -> PathBuf {
-    config.options.kubelet.static_pod_dir.clone().unwrap_or_else(|| config.data_dir.manifests())
+    config.options.node.kubelet.static_pod_dir.clone().unwrap_or_else(|| config.data_dir.manifests())
 }
 
 /// Logs a warning, and records an Event of the Node, for each file that appears in kubeadm's directory and does not run.

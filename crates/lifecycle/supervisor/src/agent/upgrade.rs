@@ -11,7 +11,6 @@ use coracle_status::self_test::TrialPod;
 use coracle_upgrade::{Checks, Role, Upgrader};
 
 use super::clients::Identity;
-use super::cri::NodeRuntime;
 use super::{AgentContext, cluster_dns};
 
 const POD_TIME_MAX: Duration = Duration::from_secs(60);
@@ -23,7 +22,7 @@ pub(crate) struct Route {
 }
 
 impl Route {
-    pub fn new(context: &AgentContext<'_>, runtime: &NodeRuntime) -> Arc<Self> {
+    pub fn new(context: &AgentContext<'_>) -> Arc<Self> {
         let AgentContext { config, names, host, clients, .. } = *context;
         let manual = |reason: &str| Role::Manual(format!("{reason}: replace its binary, and restart Coracle there"));
         let role = if coracle_instance::names::cluster_of(&config.data_dir).is_some() {
@@ -51,7 +50,7 @@ impl Route {
         };
         Arc::new(Self {
             upgrader: Upgrader::new(&config.data_dir, role, checks),
-            pod: context.trial_pod("coracle-upgrade", runtime),
+            pod: context.trial_pod("coracle-upgrade"),
         })
     }
 

@@ -33,7 +33,7 @@ pub(super) async fn start(config: &Config, names: &Names, plane: &ControlPlane, 
         api_port: plane.listen.port(),
         ingress: config.parts.ingress,
         scheduler_profiles: config.scheduler.profiles().map(str::to_owned),
-        mirrors: coracle_image::mirrors::for_other_machines(&config.agent.registries.mirrors),
+        mirrors: coracle_image::mirrors::for_other_machines(&config.agent.node.registries.mirrors),
         registry_port: config.parts.registry_port,
     };
     let reporter = Reporter::default();

@@ -29,7 +29,8 @@ impl HostAddresses {
         let info = certificate.and_then(|pem| coracle_pki::certificate_info(&pem).ok());
         let certified = info.map(|info| info.ip_addresses).unwrap_or_default();
 
-        let chooser = AddressChooser::new(&config.agent.node.ips, &names.pod_cidrs(), config.settings.route_target);
+        let chooser =
+            AddressChooser::new(&config.agent.node.kubelet.node_ips, &names.pod_cidrs(), config.settings.route_target);
         chooser.resume(&config.data_dir, &certified)
     }
 
@@ -77,7 +78,14 @@ impl HostAddresses {
     fn translated_api(&self, config: &Config) -> Option<IpAddr> {
         let is_default =
             config.settings.init.as_ref()?.advertise_address.is_none() && config.listen.ip().is_unspecified();
-        config.agent.node.external_ips.iter().copied().find(|ip| is_default && ip.is_ipv4() == self.api.is_ipv4())
+        config
+            .agent
+            .node
+            .kubelet
+            .external_ips
+            .iter()
+            .copied()
+            .find(|ip| is_default && ip.is_ipv4() == self.api.is_ipv4())
     }
 }
 

@@ -46,7 +46,7 @@ pub(crate) fn prepare_credentials(
     let node_ips = || config.agent.node.with_external_ips(&addresses.node).into_iter();
     let served = node_ips().filter(|_| config.listen.ip().is_unspecified());
     add_ips(&mut server, [names.kubernetes, names.gateway, addresses.api].into_iter().chain(served));
-    add_ips(&mut server, config.agent.node.external_ips.iter().copied());
+    add_ips(&mut server, config.agent.node.kubelet.external_ips.iter().copied());
     add_ips(&mut server, config.local_nodes_gateway().into_iter());
     add_ips(&mut node, node_ips().chain([names.gateway]));
     coracle_bootstrap::prepare(&config.data_dir, node_name, &server, &node, now, config.accept_data_loss)
@@ -209,7 +209,7 @@ impl Refresher {
 
     /// Returns the configured addresses that the host lacks, and warns about those not in `reported`.
     fn warn_about_missing_addresses(&self, reported: &[IpAddr]) -> Vec<IpAddr> {
-        let node_ips = self.config.agent.node.ips.iter().map(|ip| ("--node-ip", *ip));
+        let node_ips = self.config.agent.node.kubelet.node_ips.iter().map(|ip| ("--node-ip", *ip));
         let missing = node_ips.chain([("--listen", self.config.listen.ip())]).filter(|(_, ip)| !is_local(*ip));
         let warn = |(flag, ip): (&str, IpAddr)| {
             if !reported.contains(&ip) {

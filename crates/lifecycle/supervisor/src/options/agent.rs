@@ -1,57 +1,27 @@
 //! Settings of a node that come from the command line.
 
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
 
-use coracle_instance::{HostNames, NodeOptions, Registries, Scope};
+use coracle_instance::{HostNames, NodeConfig, Scope};
 use coracle_well_known::ports;
 
-/// Options of the components of a node.
+/// The configuration of a node, and the options of what `up`, `init` and `join` run beside its kubelet.
 #[derive(Debug, Clone, Default)]
 pub struct AgentOptions {
-    /// What the Node registers with, and the kubelet's settings.
-    pub node: NodeOptions,
-    /// The binary that runs as the container shim.
-    pub shim: PathBuf,
+    /// The kubelet, the runtime and the pod network.
+    pub node: NodeConfig,
     /// Finds the containers outside of pods, which a backup of their volumes freezes.
     pub containers: Option<coracle_backup::ListContainers>,
-    /// Which container runtime is used, and its handlers.
-    pub runtime: crate::RuntimeOptions,
-    /// The kubelet's settings. The agent sets its name, addresses, directories and domain.
-    pub kubelet: coracle_kubelet::Config,
     /// Where the kubelet listens.
     pub kubelet_addresses: KubeletAddresses,
-    /// How registries are reached.
-    pub registries: Registries,
-    /// The plugins of `--network cni`.
-    pub cni: coracle_network::cni::Config,
     /// Where the service proxy serves its health checks and metrics.
     pub proxy: ProxyAddresses,
     /// How the service proxy programs the kernel.
     pub proxy_backend: ProxyBackend,
-    /// What Services and pods may take of the host.
-    pub host_guard: HostGuard,
     /// Whether the node rejects the binaries of `coracle upgrade`.
     pub manual_upgrades: bool,
     /// The ports of `--publish`.
     pub published: coracle_instance::publish::Published,
-}
-
-/// An administrator's exceptions from what guards the host against Services and pods.
-#[derive(Debug, Clone, Default)]
-pub struct HostGuard {
-    /// Ports that Services and host ports get even if the host or the cluster uses them.
-    pub redirectable_ports: Vec<u16>,
-    /// What pods reach through the host's firewall. `None` if it was not chosen.
-    pub open_to_pods: Option<coracle_network::OpenToPods>,
-}
-
-impl AgentOptions {
-    /// Fails if this host cannot run a node with these options.
-    pub(crate) fn check_host(&self) -> anyhow::Result<()> {
-        coracle_host::cgroup::Cgroups::discover()?;
-        coracle_instance::host_address::validate_node_ips(&self.node.ips)
-    }
 }
 
 /// Where the kubelet listens, as far as the user has chosen it.
@@ -77,6 +47,11 @@ pub struct ProxyBackend {
 }
 
 impl ProxyBackend {
+    /// Adds the mode to the names and ranges that the start has chosen.
+    pub(crate) fn apply(&self, config: coracle_proxy::Config) -> coracle_proxy::Config {
+        coracle_proxy::Config { mode: self.mode, ipvs_scheduler: self.ipvs_scheduler.clone(), ..config }
+    }
+
     /// Applies [`Self::conntrack`] as soon as the kernel has loaded connection tracking.
     pub(crate) fn tune_conntrack(&self, names: &HostNames, scope: &Scope) -> anyhow::Result<()> {
         let settings = self.conntrack;

@@ -10,12 +10,13 @@ use anyhow::{Context as _, Result, bail};
 use coracle_api_meta::UserInfo;
 use coracle_apiserver::{
     AccessConfig, AuditConfig, AuditMode, AuditPolicy, AuditWebhook, Authentication, Authorization, FRONT_PROXY_NAME,
-    OidcFlags, RequestHeader, Server, ServingOptions, StorageEncryption, TokenWebhook, WebhookTimes,
+    OidcFlags, RequestHeader, Server, ServingOptions, StorageEncryption, TokenConfig, TokenWebhook, WebhookTimes,
 };
 use coracle_bootstrap::{Credentials, DataDir};
 use coracle_client::{ClientConfig, Kubeconfig};
 use coracle_encryption::{ClusterKey, Encryption};
 use coracle_instance::Scope;
+use coracle_pki::TokenKeys;
 
 use super::accounts::ServiceAccountOptions;
 use super::admission::AdmissionOptions;
@@ -113,6 +114,18 @@ pub struct ApiOptions {
     pub certificates: CertificateOptions,
     /// Whether the data is in the embedded store or in etcd, and where.
     pub storage: coracle_storage::StorageOptions,
+}
+
+/// What the files and flags of [`ApiOptions`] mean, apart from the encryption at rest.
+pub(crate) struct Loaded {
+    pub kubelet_ca_pem: Option<Vec<u8>>,
+    pub client_ca_pem: String,
+    pub token_keys: TokenKeys,
+    pub tokens: TokenConfig,
+    pub static_tokens: HashMap<String, UserInfo>,
+    pub access: AccessConfig,
+    pub audit: AuditConfig,
+    pub serving: ServingOptions,
 }
 
 /// How much of the audit log is kept. 0 means no limit.
@@ -248,6 +261,20 @@ fn kubeconfig(path: &Path) -> Result<ClientConfig> {
 }
 
 impl ApiOptions {
+    /// Reads and checks the files. A start uses the result, and a dry run and `config show` drop it.
+    pub(crate) fn load(&self, data_dir: &DataDir, credentials: &Credentials) -> Result<Loaded> {
+        Ok(Loaded {
+            kubelet_ca_pem: self.kubelet_ca_bundle()?,
+            client_ca_pem: self.certificates.client_ca_bundle(&credentials.ca_cert_pem)?,
+            token_keys: self.accounts.keys(credentials)?,
+            tokens: self.accounts.config()?,
+            static_tokens: self.static_tokens()?,
+            access: self.access(credentials)?,
+            audit: self.audit(data_dir)?,
+            serving: ServingOptions { tls: self.certificates.tls(Vec::new())?, ..self.outgoing.add_to(&self.serving)? },
+        })
+    }
+
     /// Returns the CA bundle for verifying remote kubelets, in PEM.
     pub fn kubelet_ca_bundle(&self) -> Result<Option<Vec<u8>>> {
         let read = |path: &PathBuf| {

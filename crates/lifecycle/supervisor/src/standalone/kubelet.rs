@@ -7,11 +7,12 @@ use std::sync::{Arc, Mutex};
 use anyhow::{Context as _, Result};
 use coracle_bootstrap::{DataDir, DataDirLock};
 use coracle_client::Client;
+use coracle_instance::configs::open_images;
 use coracle_instance::reservations::Reservations;
-use coracle_instance::{HostNames, Registries, instance_name};
+use coracle_instance::{HostNames, NodeConfig, instance_name};
 use coracle_join::certificates::{NodeCertificates, Purpose};
 use coracle_json::{Value, json};
-use coracle_kubelet::{Deps, Kubelet, ServingTls};
+use coracle_kubelet::{Kubelet, ServingTls};
 use coracle_monitor::Response;
 use coracle_pki::Issued;
 use tokio::sync::watch;
@@ -19,8 +20,9 @@ use tokio::sync::watch;
 use super::certificates::{read_ca_bundle, read_key_pair, self_signed, watch_ca_bundle, watch_key_pair};
 use super::late_transport::{LateTransport, NoApiServer};
 use super::{Connection, KeyPairFiles, kubelet_credentials};
-use crate::agent::cri::{NodeRuntime, RuntimeSetup};
+use crate::agent::cri::NodeRuntime;
 use crate::agent::network_socket::{self, RemoteNetwork};
+use crate::node::{self, Prepared};
 use crate::scope::ProcessScope;
 
 /// Configuration of `coracle kubelet`.
@@ -29,14 +31,8 @@ pub struct KubeletConfig {
     pub connection: Connection,
     /// Holds the images and the state of pods.
     pub data_dir: DataDir,
-    /// Its directories, sockets, certificate and registry credentials are filled in from the other fields.
-    pub settings: coracle_kubelet::Config,
-    /// How registries are reached.
-    pub registries: Registries,
-    /// The binary that runs as the container shim.
-    pub shim: PathBuf,
-    /// Which container runtime is used, and its handlers.
-    pub runtime: crate::RuntimeOptions,
+    /// The kubelet and its runtime.
+    pub node: NodeConfig,
     /// The address of the kubelet's HTTPS API.
     pub listen: SocketAddr,
     /// The address of the plain HTTP health check; `None` disables it.
@@ -61,13 +57,12 @@ pub(super) struct Running {
 }
 
 pub(super) async fn start(config: KubeletConfig, scope: &ProcessScope) -> Result<Running> {
-    coracle_host::cgroup::Cgroups::discover()?;
-    coracle_instance::host_address::validate_node_ips(&config.settings.node_ips)?;
-    let node_ips = match config.settings.node_ips.as_slice() {
+    config.node.check_host()?;
+    let node_ips = match config.node.kubelet.node_ips.as_slice() {
         ips @ ([] | [_]) => vec![super::host_ip(ips.first().copied(), "--node-ip").await?],
         ips => ips.to_vec(),
     };
-    let certificates = NodeCertificates::new(&config.cert_dir, &config.settings.node_name)
+    let certificates = NodeCertificates::new(&config.cert_dir, &config.node.kubelet.node_name)
         .with_remedy("restart the kubelet with a new --kubeconfig, or with a valid token in --bootstrap-kubeconfig");
     let serving = serving_certificate(&config, &certificates, &node_ips)?;
     let client_ca = config.client_ca_file.as_ref().map(|path| read_ca_bundle("--client-ca-file", path)).transpose()?;
@@ -85,21 +80,30 @@ pub(super) async fn start(config: KubeletConfig, scope: &ProcessScope) -> Result
     let client_ca = client_ca.map(String::into_bytes).or(ca_pem);
     let client_ca = match client_ca {
         // No client can have a certificate from a key that is thrown away.
-        None if config.settings.is_standalone => self_signed(&["unused".to_owned()])?.cert_pem.into_bytes(),
+        None if config.node.kubelet.is_standalone => self_signed(&["unused".to_owned()])?.cert_pem.into_bytes(),
         ca => ca.context("the kubeconfig has no certificate authority: set --client-ca-file")?,
     };
 
-    let runtime = start_runtime(&config, &names, scope).await?;
+    let images = open_images(&config.data_dir, config.node.registries.clone()).await.context("open the images")?;
+    let network = Arc::new(RemoteNetwork::new(network_socket::path(&names)));
     let served = serving_tls(&serving, &client_ca);
-    let tls = Some(served.clone());
-    let cgroup_driver = runtime.cgroup_driver();
-    // Only a runtime in another process has a cgroup driver.
-    let offers_gpus = cgroup_driver.is_none();
-    let settings = coracle_kubelet::Config { node_ips: node_ips.clone(), tls, cgroup_driver, offers_gpus, ..settings };
-    let (service, images) = runtime.services(runtime.builtin.clone());
-    let deps = Deps { client: client.clone(), runtime: service, images };
-    let kubelet = Kubelet::start(settings, deps, scope.stop.clone()).await.context("start the kubelet")?;
-    scope.shutdown.get_or_init(|| kubelet.shutdown());
+    let prepared = Prepared {
+        data_dir: &config.data_dir,
+        names: &names,
+        images,
+        network: network.clone(),
+        ips: node_ips.clone(),
+        tls: served.clone(),
+        client: client.clone(),
+    };
+    let complete = async |_: &NodeRuntime| {
+        // Another runtime reaches the network through its CNI plugin.
+        if config.node.runtime.remote.is_none() {
+            scope.spawn("pod network restarts", network.follow_restarts());
+        }
+        Ok((settings, ()))
+    };
+    let (runtime, kubelet, ()) = node::assemble(&config.node, prepared, scope, complete).await?;
     crate::agent::control::serve(&instance, &runtime.builtin, None, scope)?;
     scope.spawn("memory release", crate::memory::release_when_idle());
 
@@ -127,7 +131,7 @@ pub(super) async fn start(config: KubeletConfig, scope: &ProcessScope) -> Result
     if config.rotate_certificates {
         scope.spawn("client certificate rotation", certificates.rotate_client(client));
     }
-    tracing::info!(node = config.settings.node_name, "serving on https://{}", config.listen);
+    tracing::info!(node = config.node.kubelet.node_name, "serving on https://{}", config.listen);
     Ok(Running { _kubelet: kubelet, _lock: lock })
 }
 
@@ -158,7 +162,7 @@ struct Api {
 
 impl Api {
     async fn open(config: &KubeletConfig, certificates: &NodeCertificates) -> Result<Self> {
-        if config.settings.is_standalone {
+        if config.node.kubelet.is_standalone {
             tracing::info!("running only static pods, because there is no --kubeconfig");
             return Ok(Self { client: Client::new(Arc::new(NoApiServer), "kubelet"), ca_pem: None, late: None });
         }
@@ -194,9 +198,7 @@ pub(crate) async fn serve_kubelet_healthz(
 /// Reserves the kubelet's directories and port, and returns the settings with them.
 async fn claim_host(config: &KubeletConfig, instance: &str, names: &HostNames) -> Result<coracle_kubelet::Config> {
     let reservations = Reservations::acquire(&config.data_dir, instance, config.listen.is_ipv6()).await?;
-    let root_dir = coracle_instance::reservations::kubelet_dir(&config.data_dir);
-    std::fs::create_dir_all(root_dir.join("pods")).with_context(|| format!("create {}", root_dir.display()))?;
-    reservations.expose_root(&config.data_dir).await?;
+    node::create_root(&config.data_dir, &reservations).await?;
     // The configured address replaces the port that was chosen automatically.
     let Reservations { logs, kubelet_listener, .. } = reservations;
     drop(kubelet_listener);
@@ -204,17 +206,13 @@ async fn claim_host(config: &KubeletConfig, instance: &str, names: &HostNames) -
     let host_sockets: Vec<SocketAddr> = [config.listen].into_iter().chain(config.healthz).collect();
     let sockets: Vec<String> = host_sockets.iter().map(SocketAddr::to_string).collect();
     Ok(coracle_kubelet::Config {
-        root_dir,
         logs,
         listener: Some(Arc::new(listener)),
         annotations: [(coracle_scheduler::HOST_SOCKETS_ANNOTATION.to_owned(), sockets.join(","))].into(),
         host_sockets,
-        cgroup_root: coracle_instance::pod_cgroups::claim(names, config.runtime.cgroup_root.as_deref())?,
+        cgroup_root: coracle_instance::pod_cgroups::claim(names, config.node.runtime.cgroup_root.as_deref())?,
         outer_fields: outer_fields(config),
-        runtime_cgroup: config.runtime.remote.is_none().then(|| names.shim_cgroup()),
-        node_credentials: config.registries.node_credentials.clone(),
-        credential_providers: config.registries.credential_providers.clone(),
-        ..config.settings.clone()
+        ..config.node.kubelet.clone()
     })
 }
 
@@ -240,25 +238,6 @@ pub(crate) fn address_fields(api: Option<SocketAddr>, healthz: Option<SocketAddr
     })
 }
 
-async fn start_runtime(config: &KubeletConfig, names: &HostNames, scope: &ProcessScope) -> Result<NodeRuntime> {
-    let images = coracle_instance::configs::open_images(&config.data_dir, config.registries.clone())
-        .await
-        .context("open the images")?;
-    let network = Arc::new(RemoteNetwork::new(network_socket::path(names)));
-    let options = &config.runtime;
-    let data_dir = &config.data_dir;
-    let shim = config.shim.as_path();
-    let kubelet_root = Some(coracle_instance::reservations::kubelet_dir(data_dir));
-    let setup = RuntimeSetup { options, data_dir, shim, names, images, kubelet_root, network: network.clone() };
-    let runtime = NodeRuntime::start(setup, scope).await?;
-    // Another runtime reaches the network through its CNI plugin.
-    if options.remote.is_none() {
-        scope.spawn("pod network restarts", network.follow_restarts());
-    }
-    runtime.serve(&crate::agent::cri::socket_path(names), scope)?;
-    Ok(runtime)
-}
-
 /// A self-signed certificate also serves until a requested one is approved.
 fn serving_certificate(config: &KubeletConfig, certificates: &NodeCertificates, ips: &[IpAddr]) -> Result<Issued> {
     if let Some(files) = &config.certificate {
@@ -267,7 +246,7 @@ fn serving_certificate(config: &KubeletConfig, certificates: &NodeCertificates, 
     if let Some(requested) = certificates.load(Purpose::Serving).filter(|_| config.rotate_server_certificates) {
         return Ok(requested.issued);
     }
-    let names = [config.settings.node_name.clone()].into_iter().chain(ips.iter().map(IpAddr::to_string));
+    let names = [config.node.kubelet.node_name.clone()].into_iter().chain(ips.iter().map(IpAddr::to_string));
     Ok(self_signed(&names.collect::<Vec<_>>())?)
 }
 

@@ -55,7 +55,7 @@ pub(super) async fn prepare(config: &KubeletConfig, certificates: &NodeCertifica
     if !config.rotate_certificates {
         return Ok(connection);
     }
-    adopt_certificate(&connection, certificates, &config.settings.node_name).context("--rotate-certificates")?;
+    adopt_certificate(&connection, certificates, &config.node.kubelet.node_name).context("--rotate-certificates")?;
     Ok(certificates.client_config(connection))
 }
 

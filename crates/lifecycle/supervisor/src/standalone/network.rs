@@ -8,7 +8,7 @@ use coracle_api_types::k8s_openapi::api::core::v1::Node;
 use coracle_bootstrap::DataDir;
 use coracle_client::{Api, Client, Informer, ListParams};
 use coracle_host_net::{HostNet as _, Kernel};
-use coracle_instance::{HostNames, Scope, instance_name};
+use coracle_instance::{HostNames, NetworkOptions, Scope, instance_name};
 use coracle_monitor::Endpoints;
 use coracle_network::{Network, OpenToPods, Proto, overlay};
 use coracle_nft::Family;
@@ -40,14 +40,10 @@ pub struct NetworkConfig {
     pub data_dir: DataDir,
     /// The node's name, and how pod traffic reaches other nodes.
     pub overlay: overlay::Config,
-    /// Where the plugins are, if the network is made by CNI plugins.
-    pub cni: coracle_network::cni::Config,
+    /// What the user has chosen for this node.
+    pub options: NetworkOptions,
     /// The address on which metrics are served.
     pub metrics: SocketAddr,
-    /// The MTU of pods and tunnels. `None` computes it.
-    pub mtu: Option<u32>,
-    /// What pods may take of the host.
-    pub host_guard: crate::HostGuard,
 }
 
 pub(super) async fn start(config: NetworkConfig, scope: &ProcessScope) -> Result<()> {
@@ -67,11 +63,12 @@ pub(super) async fn start(config: NetworkConfig, scope: &ProcessScope) -> Result
         "another `coracle network` is running on {}: stop it first",
         socket.display()
     );
+    // This process does not know the cluster's pod networks.
+    config.options.check(is_cni, &[])?;
     if is_cni {
-        ensure!(config.mtu.is_none(), "--pod-mtu does not apply to --network cni");
         crate::agent::cni::serve_plugin(
             &names,
-            coracle_instance::configs::cni_plugins(&config.cni, pod_cidrs, &config.data_dir),
+            coracle_instance::configs::cni_plugins(&config.options.cni, pod_cidrs, &config.data_dir),
             scope,
         )
         .await?;
@@ -98,7 +95,7 @@ pub(super) async fn start(config: NetworkConfig, scope: &ProcessScope) -> Result
 async fn start_network(config: &NetworkConfig, names: &HostNames, pod_cidrs: Vec<IpNet>) -> Result<Arc<Network>> {
     let host = Arc::new(Kernel::new().context("open netlink")?);
     let table = &names.network_table;
-    let chosen = config.host_guard.open_to_pods.as_ref();
+    let chosen = config.options.open_to_pods.as_ref();
     let ran_before = host.has_table(Family::Ip, table).await? || host.has_table(Family::Ip6, table).await?;
     let mut open_to_pods = host_guard::open_to_pods(chosen, &config.data_dir, ran_before);
     if let OpenToPods::Ports(ports) = &mut open_to_pods {
@@ -108,12 +105,10 @@ async fn start_network(config: &NetworkConfig, names: &HostNames, pod_cidrs: Vec
     let settings = coracle_network::Config {
         pod_cidrs,
         reserved_ports: config.overlay.backend.port().into_iter().collect(),
-        redirectable_ports: config.host_guard.redirectable_ports.clone(),
         open_to_pods,
-        mtu: config.mtu,
         ..names.network_config()
     };
-    let network = Network::start(settings, host).await.context("set up the pod network")?;
+    let network = Network::start(config.options.apply(settings), host).await.context("set up the pod network")?;
     host_guard::record_open_to_pods(chosen, &config.data_dir, &network)?;
     Ok(network)
 }

@@ -45,8 +45,6 @@ pub(super) async fn start(config: ProxyConfig, scope: &Scope) -> Result<()> {
     let settings = coracle_proxy::Config {
         servers: urls.filter_map(|url| crate::agent::host_guard::host_and_port(url, 443)).collect(),
         redirectable_ports: config.redirectable_ports,
-        mode: config.backend.mode,
-        ipvs_scheduler: config.backend.ipvs_scheduler,
         pod_cidrs: config.cluster_cidrs,
         service_cidrs: primary_service_cidrs(&client, scope).await,
         healthz: Some(config.healthz),
@@ -55,7 +53,7 @@ pub(super) async fn start(config: ProxyConfig, scope: &Scope) -> Result<()> {
         ..names.proxy_config(&config.node_name)
     };
     tracing::info!(node = config.node_name, service_cidrs = ?settings.service_cidrs, "proxying Services");
-    scope.run("service rules", coracle_proxy::run(settings, client, scope.stop.clone()));
+    scope.run("service rules", coracle_proxy::run(config.backend.apply(settings), client, scope.stop.clone()));
     Ok(())
 }
 

@@ -9,11 +9,10 @@ use async_trait::async_trait;
 use coracle_bootstrap::{DataDir, DataDirLock};
 use coracle_cri::{Error, NotReady, PodNetwork, PodNetworkRequest, PodNetworkStatus};
 use coracle_host_net::Kernel;
-use coracle_instance::{HostNames, Registries, instance_name};
+use coracle_instance::{HostNames, Registries, RuntimeOptions, instance_name};
 use coracle_network::Network;
 use ipnet::IpNet;
 
-use crate::RuntimeOptions;
 use crate::agent::cri::{NodeRuntime, RuntimeSetup};
 use crate::agent::network_socket::{self, RemoteNetwork};
 use crate::scope::ProcessScope;

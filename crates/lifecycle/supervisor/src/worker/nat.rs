@@ -32,7 +32,7 @@ pub(super) async fn request_serving(
         Err(error) if error.is::<KubeletUnreachable>() && config.behind_nat.is_none() => error,
         result => return result,
     };
-    let Some(seen) = translated_address(client, &node.external_ips).await else { return Err(error) };
+    let Some(seen) = translated_address(client, &node.kubelet.external_ips).await else { return Err(error) };
     tracing::info!(%seen, "the control plane sees this node under another address, and cannot connect to it");
     member.settings.behind_nat = true;
     super::register(config, member, client, ips, kubelet_port).await?;
