@@ -46,7 +46,7 @@ resolvConf: ''"
     );
     let parsed = parse("kubelet --config FILE --data-dir DIR --port 4321 -v 2 --pod-max-pids -1", &config);
     let (Component::Kubelet(kubelet), warnings) = parsed.expect("valid") else { panic!("another component") };
-    let settings = &kubelet.settings;
+    let settings = &kubelet.node.kubelet;
     assert_eq!((kubelet.listen.port(), settings.pods_max, settings.cluster_dns.len()), (4321, 16, 2));
     assert_eq!(settings.eviction.hard.values().take(2).map(ToString::to_string).collect::<Vec<_>>(), ["1Mi", "7%"]);
     assert_ne!(settings.cpu_policy, coracle_kubelet::CpuPolicy::None);
