@@ -22,11 +22,16 @@ pub fn init(filter: &str) -> Result<()> {
         // Otherwise a log file on a full disk makes the task that logs panic.
         .log_internal_errors(false)
         .with_ansi(std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none())
-        .with_filter(EnvFilter::try_new(filter).context("--log")?);
+        .with_filter(parse_filter(filter)?);
     let warnings = tracing_subscriber::filter::filter_fn(is_warning).with_max_level_hint(Level::DEBUG);
 
     tracing_subscriber::registry().with(output).with(Problems.with_filter(warnings)).init();
     Ok(())
+}
+
+fn parse_filter(filter: &str) -> Result<EnvFilter> {
+    // tungstenite traces each message, and the input of `exec` may have a password.
+    Ok(EnvFilter::try_new(filter).context("--log")?.add_directive("tungstenite=off".parse()?))
 }
 
 fn is_warning(metadata: &Metadata<'_>) -> bool {
@@ -76,6 +81,17 @@ mod tests {
             event.record(&mut text);
             coracle_tasks::locked(&self.0).push_str(&text.message);
         }
+    }
+
+    #[test]
+    fn no_level_logs_websocket_messages() {
+        let messages = Arc::<Mutex<String>>::default();
+        let layer = Messages(messages.clone()).with_filter(parse_filter("trace").expect("valid"));
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
+            tracing::trace!(target: "tungstenite::protocol", "a password");
+            tracing::trace!("a step");
+        });
+        assert_eq!(*coracle_tasks::locked(&messages), "a step");
     }
 
     #[test]

@@ -67,8 +67,8 @@ impl RemoteClient {
         let (status_sender, status) = oneshot::channel();
         let (queue, messages) = mpsc::channel(CHUNKS_MAX);
         let (resize, sizes) = mpsc::channel(CHUNKS_MAX);
-        Task::request("stream", receive(Reader::new(read), queue.downgrade(), out_sender, err_sender, status_sender))
-            .spawn();
+        let reader = Reader::new(read, Role::Client);
+        Task::request("stream", receive(reader, queue.downgrade(), out_sender, err_sender, status_sender)).spawn();
         Task::request("stream", send(Writer::new(write, Role::Client), messages)).spawn();
         Task::request("stream", send_sizes(sizes, queue.clone())).spawn();
         let stdin = options.stdin.then(|| {
@@ -86,8 +86,8 @@ impl RemoteClient {
     }
 }
 
-async fn receive<R: tokio::io::AsyncRead + Unpin>(
-    mut reader: Reader<R>,
+async fn receive(
+    mut reader: Reader,
     queue: mpsc::WeakSender<Message>,
     stdout: mpsc::Sender<Bytes>,
     stderr: mpsc::Sender<Bytes>,
@@ -133,7 +133,7 @@ async fn receive<R: tokio::io::AsyncRead + Unpin>(
     }
 }
 
-async fn send<W: tokio::io::AsyncWrite + Unpin>(mut writer: Writer<W>, mut messages: mpsc::Receiver<Message>) {
+async fn send(mut writer: Writer, mut messages: mpsc::Receiver<Message>) {
     while let Some(message) = messages.recv().await {
         let written = match message {
             Message::Pong(bytes) => writer.pong(&bytes).await,

@@ -192,7 +192,7 @@ async fn serve_websocket(io: impl Io, base64: bool, ports: &[u16], dial: &Dial) 
     // Run both directions concurrently: a pod may stop reading until its output is consumed.
     let result = tokio::select! {
         result = send_channels(Writer::new(write, ws::Role::Server), base64, queue, pings) => result,
-        result = receive_channels(Reader::of_client(read), base64, inputs, pongs) => result,
+        result = receive_channels(Reader::new(read, ws::Role::Server), base64, inputs, pongs) => result,
     };
     // Deliver what the client sent before it disconnected.
     let rest = async { while forwards.join_next().await.is_some() {} };
@@ -201,7 +201,7 @@ async fn serve_websocket(io: impl Io, base64: bool, ports: &[u16], dial: &Dial) 
 }
 
 async fn send_channels(
-    mut writer: Writer<impl AsyncWrite + Unpin>,
+    mut writer: Writer,
     base64: bool,
     mut queue: mpsc::Receiver<(u8, Vec<u8>)>,
     mut pings: mpsc::Receiver<Bytes>,
@@ -221,7 +221,7 @@ async fn send_channels(
 }
 
 async fn receive_channels(
-    mut reader: Reader<impl AsyncRead + Unpin>,
+    mut reader: Reader,
     base64: bool,
     mut inputs: Vec<DuplexStream>,
     pongs: mpsc::Sender<Bytes>,

@@ -18,7 +18,7 @@ pub(crate) fn over_websocket(io: impl Io, role: Role) -> BoxIo {
     let (mut out, mut into) = tokio::io::split(inner);
     let (pongs, mut pings) = mpsc::channel(PONGS_MAX);
     Task::request("stream", async move {
-        let mut reader = if role == Role::Server { Reader::of_client(read) } else { Reader::new(read) };
+        let mut reader = Reader::new(read, role);
         while let Ok(Some(message)) = reader.next().await {
             match message {
                 Message::Binary(bytes) | Message::Text(bytes) => {
@@ -62,20 +62,18 @@ pub(crate) fn over_websocket(io: impl Io, role: Role) -> BoxIo {
 mod tests {
     use std::time::Duration;
 
-    use bytes::{Bytes, BytesMut};
+    use bytes::Bytes;
 
     use super::*;
-    use crate::ws::encode;
 
     #[tokio::test]
     async fn replies_to_pings() {
         let (local, remote) = tokio::io::duplex(PIPE_BYTES);
         let _tunnel = over_websocket(remote, Role::Server);
         let (read, mut write) = tokio::io::split(local);
-        let mut ping = BytesMut::new();
-        encode(Role::Client, &Message::Ping(Bytes::new()), &[b"there?"], &mut ping);
-        write.write_all(&ping).await.expect("sent");
-        let mut reader = Reader::new(read);
+        // A ping whose mask is zero.
+        write.write_all(b"\x89\x86\0\0\0\0there?").await.expect("sent");
+        let mut reader = Reader::new(read, Role::Client);
         let reply = tokio::time::timeout(Duration::from_secs(30), reader.next()).await.expect("response");
         assert_eq!(reply.expect("a message"), Some(Message::Pong(Bytes::from_static(b"there?"))));
     }

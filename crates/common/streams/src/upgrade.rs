@@ -1,16 +1,13 @@
 //! HTTP upgrades and protocol negotiation.
 
-use base64::Engine as _;
 use http::header::{CONNECTION, HeaderName, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, UPGRADE};
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
-use sha1::{Digest, Sha1};
+use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 
 use crate::{Error, Result};
 
 /// Lists the protocols that a SPDY client offers or, in a response, the one that the server chose.
 pub(crate) const STREAM_PROTOCOL: HeaderName = HeaderName::from_static("x-stream-protocol-version");
-/// Source: RFC 6455, section 1.3.
-const WEBSOCKET_GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
 /// The protocol that an HTTP connection switches to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,7 +67,7 @@ pub(crate) fn switching_protocols<B: Default>(
         UpgradeKind::WebSocket => {
             let key = headers.get(SEC_WEBSOCKET_KEY).ok_or_else(|| Error::BadRequest("no Sec-WebSocket-Key".into()))?;
             response_headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
-            let accept = HeaderValue::from_str(&accept_key(key.as_bytes()));
+            let accept = HeaderValue::from_str(&derive_accept_key(key.as_bytes()));
             response_headers
                 .insert(SEC_WEBSOCKET_ACCEPT, accept.map_err(|error| Error::BadRequest(error.to_string()))?);
             SEC_WEBSOCKET_PROTOCOL
@@ -104,21 +101,9 @@ pub fn accept_messages<B: Default>(
     Ok((switching_protocols(headers, UpgradeKind::WebSocket, protocol)?, protocol))
 }
 
-pub(crate) fn accept_key(key: &[u8]) -> String {
-    let mut hash = Sha1::new();
-    hash.update(key);
-    hash.update(WEBSOCKET_GUID);
-    base64::engine::general_purpose::STANDARD.encode(hash.finalize())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn accept_key_matches_rfc_6455() {
-        assert_eq!(accept_key(b"dGhlIHNhbXBsZSBub25jZQ=="), "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
-    }
 
     #[test]
     fn prefers_the_clients_protocol_order() {

@@ -23,6 +23,7 @@ use coracle_api_merge as merge;
 use coracle_api_meta::{FieldSelector, Gvk, LabelSelector, Quantity, Value};
 use coracle_api_schema::{self as schema, Limits, TypeId, builtin, proto};
 use coracle_streams::{spdy, ws};
+use futures::FutureExt as _;
 
 /// The name and function of a fuzz target.
 pub type Target = (&'static str, fn(&[u8]));
@@ -185,20 +186,13 @@ pub fn request_path(data: &[u8]) {
     assert_eq!(query::decode(&query::encode(text), true), text);
 }
 
-/// Decodes WebSocket and SPDY frames, both in one chunk and byte by byte.
+/// Decodes WebSocket frames in both roles, and SPDY frames both in one chunk and byte by byte.
 pub fn frames(data: &[u8]) {
+    for role in [ws::Role::Client, ws::Role::Server] {
+        let mut reader = ws::Reader::new(std::io::Cursor::new(data.to_vec()), role);
+        while let Some(Ok(Some(_))) = reader.next().now_or_never() {}
+    }
     for size in [data.len().max(1), 1] {
-        let mut decoder = ws::Decoder::default();
-        'pieces: for chunk in data.chunks(size) {
-            decoder.feed(chunk);
-            loop {
-                match decoder.next() {
-                    Ok(Some(_)) => {}
-                    Ok(None) => break,
-                    Err(_) => break 'pieces,
-                }
-            }
-        }
         let mut decoder = spdy::Decoder::default();
         'pieces: for chunk in data.chunks(size) {
             decoder.feed(chunk);

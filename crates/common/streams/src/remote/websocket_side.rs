@@ -51,7 +51,7 @@ pub(super) fn serve(io: impl Io, protocol: Protocol, options: RemoteOptions) -> 
     };
     let disconnected = gone.clone();
     Task::request("stream", async move {
-        inbound.run(Reader::of_client(read)).await;
+        inbound.run(Reader::new(read, Role::Server)).await;
         disconnected.cancel();
     })
     .spawn();
@@ -102,7 +102,7 @@ struct Inbound {
 }
 
 impl Inbound {
-    async fn run<R: tokio::io::AsyncRead + Unpin>(mut self, mut reader: Reader<R>) {
+    async fn run(mut self, mut reader: Reader) {
         loop {
             match reader.next().await {
                 Ok(Some(Message::Binary(bytes) | Message::Text(bytes))) => {
@@ -156,13 +156,13 @@ impl Inbound {
     }
 }
 
-struct Outbound<W> {
-    writer: Writer<W>,
+struct Outbound {
+    writer: Writer,
     protocol: Protocol,
     gone: CancellationToken,
 }
 
-impl<W: tokio::io::AsyncWrite + Unpin> Outbound<W> {
+impl Outbound {
     async fn run(
         mut self,
         first: u8,

@@ -106,7 +106,7 @@ async fn runs_a_command_over_websocket() {
 #[tokio::test]
 async fn output_waits_for_the_first_pong() {
     let (read, write) = tokio::io::split(connect("/exec", RemoteClient::request_headers()).await);
-    let mut reader = ws::Reader::new(read);
+    let mut reader = ws::Reader::new(read, ws::Role::Client);
     let mut writer = ws::Writer::new(write, ws::Role::Client);
     writer.binary(&[&[0], b"echoed"]).await.expect("input");
     assert_eq!(reader.next().await.expect("read"), Some(ws::Message::Ping(Bytes::new())));
@@ -177,7 +177,7 @@ async fn port_forward_is_full_duplex() {
         let mut writer = ws::Writer::new(write, ws::Role::Client);
         writer.binary(&[&[0], &vec![7; SENT_BYTES]]).await.expect("write");
     });
-    let mut reader = ws::Reader::new(read);
+    let mut reader = ws::Reader::new(read, ws::Role::Client);
     // The port number comes first.
     let mut left = SENT_BYTES + 2;
     while left > 0 {

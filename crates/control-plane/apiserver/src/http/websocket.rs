@@ -65,7 +65,7 @@ impl WebSocketUpgrade {
                         let _ = to.close().await;
                     }
                 }
-                () = until_closed(Reader::of_client(from)) => {}
+                () = until_closed(Reader::new(from, Role::Server)) => {}
                 () = stopping.cancelled() => {}
             }
         })
@@ -75,7 +75,7 @@ impl WebSocketUpgrade {
 }
 
 /// Discards the client's messages until it closes the connection.
-async fn until_closed<R: tokio::io::AsyncRead + Unpin>(mut from: Reader<R>) {
+async fn until_closed(mut from: Reader) {
     while let Ok(Some(message)) = from.next().await {
         if matches!(message, Message::Close) {
             return;
@@ -83,10 +83,7 @@ async fn until_closed<R: tokio::io::AsyncRead + Unpin>(mut from: Reader<R>) {
     }
 }
 
-async fn send<W>(mut body: Body, to: &mut Writer<W>, lines: bool, text: bool) -> Result<(), BoxError>
-where
-    W: tokio::io::AsyncWrite + Unpin,
-{
+async fn send(mut body: Body, to: &mut Writer, lines: bool, text: bool) -> Result<(), BoxError> {
     let mut rest = BytesMut::new();
     while let Some(frame) = body.frame().await {
         let Ok(chunk) = frame?.into_data() else { continue };
@@ -105,10 +102,7 @@ where
     Ok(())
 }
 
-async fn send_bytes<W>(to: &mut Writer<W>, chunk: &Bytes, text: bool) -> Result<(), BoxError>
-where
-    W: tokio::io::AsyncWrite + Unpin,
-{
+async fn send_bytes(to: &mut Writer, chunk: &Bytes, text: bool) -> Result<(), BoxError> {
     if text {
         to.text(&[base64::engine::general_purpose::STANDARD.encode(chunk).as_bytes()]).await?;
     } else {

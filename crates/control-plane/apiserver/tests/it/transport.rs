@@ -189,14 +189,11 @@ async fn streams_long_lists() {
 }
 
 /// Sends a raw WebSocket upgrade request and returns a reader for the messages.
-async fn messages(
-    cluster: &Cluster,
-    path: &str,
-) -> coracle_streams::ws::Reader<tokio_rustls::client::TlsStream<tokio::net::TcpStream>> {
+async fn messages(cluster: &Cluster, path: &str) -> coracle_streams::ws::Reader {
     let (stream, response) = cluster.request_websocket(path).await;
     assert!(response.starts_with("http/1.1 101"), "{response}");
     assert!(response.contains("sec-websocket-accept: s3pplmbitxaq9kygzzhzrbk+xoo="), "{response}");
-    coracle_streams::ws::Reader::new(stream)
+    coracle_streams::ws::Reader::new(stream, coracle_streams::ws::Role::Client)
 }
 
 #[tokio::test]
