@@ -4,13 +4,13 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::sync::OnceLock;
 
+use coracle_files::proc::Stat;
+
 use crate::commands::join_control_plane;
 use crate::config::SECRETS;
 
 /// The commands that take a secret, and then run a node.
 const COMMANDS: [&str; 4] = ["init", "join", join_control_plane::COMMAND, coracle_local_nodes::COMMAND];
-/// The position of `arg_start` among the fields of `/proc/self/stat` that follow the name. Source: proc_pid_stat(5).
-const ARG_START_FIELD: usize = 45;
 
 static ORIGINAL: OnceLock<Vec<String>> = OnceLock::new();
 
@@ -41,9 +41,7 @@ fn overwrite() -> io::Result<()> {
         return Ok(());
     }
 
-    let stat = std::fs::read_to_string("/proc/self/stat")?;
-    let field = stat.rsplit_once(')').and_then(|(_, fields)| fields.split_whitespace().nth(ARG_START_FIELD));
-    let start = field.and_then(|field| field.parse().ok()).ok_or(io::ErrorKind::InvalidData)?;
+    let start = Stat::of("self").and_then(|stat| stat.arguments_address).ok_or(io::ErrorKind::InvalidData)?;
     let memory = std::fs::File::options().read(true).write(true).open("/proc/self/mem")?;
 
     // An emulator may report another address than the program's own.

@@ -139,10 +139,7 @@ fn mapping(line: &str) -> Option<(Range<usize>, &str, &str)> {
 /// Returns the CPU time of this process in clock ticks.
 #[must_use]
 pub fn cpu_ticks() -> u64 {
-    let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    // The second field is the name in parentheses and may hold anything; `utime` and `stime` are the 14th and 15th.
-    let fields = stat.rsplit_once(')').map_or("", |(_, rest)| rest).split_whitespace();
-    fields.skip(11).take(2).filter_map(|text| text.parse::<u64>().ok()).sum()
+    crate::process::Stat::of("self").map_or(0, |stat| stat.cpu_ticks.iter().sum())
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ mod tree;
 
 use std::ffi::CString;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rustix::fs::CWD;
 use rustix::io::Errno;
@@ -16,6 +16,7 @@ use rustix::mount::{
 
 use crate::{Context, Error, Result};
 
+pub use coracle_files::proc::MountInfo;
 pub use overlay::{OverlayUpper, create_detached_legacy, distinct_layers, mount_legacy, overlay, overlay_at};
 /// Flags of `mount(2)`.
 pub use rustix::mount::MountFlags as Flags;
@@ -52,31 +53,6 @@ pub struct Attributes {
     pub recursive: bool,
     /// `None` leaves the propagation unchanged.
     pub propagation: Option<Propagation>,
-}
-
-/// One line of the mount table.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MountInfo {
-    /// Unique among the current mounts.
-    pub id: u64,
-    /// The ID of the mount that holds the mount point.
-    pub parent: u64,
-    /// Major and minor number of the device: `98:0`.
-    pub device: String,
-    /// The directory of the file system that is the root of this mount.
-    pub root: PathBuf,
-    /// The mount point.
-    pub target: PathBuf,
-    /// Such as `ext4` or `overlay`.
-    pub fs_type: String,
-    /// Such as `/dev/sda1`; arbitrary for virtual file systems.
-    pub source: String,
-    /// Options of the mount: `ro,nosuid`.
-    pub options: String,
-    /// Options of the file system: `rw,cpu`.
-    pub fs_options: String,
-    /// Whether the mount propagates events to a peer group.
-    pub shared: bool,
 }
 
 /// Mounts a file system of type `fs_type`.
@@ -297,7 +273,7 @@ pub fn clone_mapped(path: &Path, userns: impl AsFd) -> Result<OwnedFd> {
 /// Reads the mount table of this process, oldest mount first.
 pub fn mounts() -> Result<Vec<MountInfo>> {
     let table = std::fs::read("/proc/self/mountinfo").context(|| "read /proc/self/mountinfo".to_owned())?;
-    Ok(String::from_utf8_lossy(&table).lines().filter_map(parse_mountinfo).collect())
+    Ok(String::from_utf8_lossy(&table).lines().filter_map(MountInfo::parse).collect())
 }
 
 /// Returns whether `path` exists and is a mount point.
@@ -327,55 +303,8 @@ fn has_foreign_mount(table: &str, own: &[MountInfo], dir: &Path) -> bool {
     let inside = disk.root.join(dir.strip_prefix(&disk.target).unwrap_or(dir));
     let conflicts_with_host =
         |info: &MountInfo| own.iter().any(|own| own.target == info.target && own.root == info.root);
-    let mut mounts = table.lines().filter_map(parse_mountinfo);
+    let mut mounts = table.lines().filter_map(MountInfo::parse);
     mounts.any(|info| info.device == disk.device && info.root.starts_with(&inside) && !conflicts_with_host(&info))
-}
-
-/// Source: proc_pid_mountinfo(5): `36 35 98:0 /root /target options optional... - type source super`.
-fn parse_mountinfo(line: &str) -> Option<MountInfo> {
-    let (left, right) = line.split_once(" - ")?;
-    let mut left = left.split(' ');
-    let id = left.next()?.parse().ok()?;
-    let parent = left.next()?.parse().ok()?;
-    let device = left.next()?.to_owned();
-    let root = left.next()?;
-    let target = left.next()?;
-    let options = left.next()?.to_owned();
-    let shared = left.any(|field| field.starts_with("shared:"));
-    let mut right = right.split(' ');
-    Some(MountInfo {
-        id,
-        parent,
-        device,
-        root: unescape(root).into(),
-        target: unescape(target).into(),
-        fs_type: right.next()?.to_owned(),
-        source: unescape(right.next()?),
-        fs_options: right.next().unwrap_or_default().to_owned(),
-        options,
-        shared,
-    })
-}
-
-/// Decodes the octal escapes that the mount table uses for whitespace.
-fn unescape(text: &str) -> String {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((&first, tail)) = rest.split_first() {
-        let code = (first == b'\\').then(|| tail.get(..3)).flatten();
-        let code = code.and_then(|digits| std::str::from_utf8(digits).ok());
-        match code.and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
-            Some(byte) => {
-                bytes.push(byte);
-                rest = tail.get(3..).unwrap_or_default();
-            }
-            None => {
-                bytes.push(first);
-                rest = tail;
-            }
-        }
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
 }
 
 #[cfg(test)]
@@ -383,20 +312,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mountinfo_lines_are_parsed() {
-        let line = r"36 35 98:0 /mnt1 /mnt\0402 rw,noatime shared:1 master:2 - ext4 /dev/root rw,errors=continue";
-        let info = parse_mountinfo(line).unwrap();
-        assert_eq!(info.target, Path::new("/mnt 2"));
-        assert_eq!((info.device.as_str(), info.root.as_path()), ("98:0", Path::new("/mnt1")));
-        assert_eq!(info.fs_type, "ext4");
-        assert!(info.shared);
-        assert_eq!(parse_mountinfo("nonsense"), None);
-    }
-
-    #[test]
     fn detects_host_directories_mounted_in_containers() {
         let host = "1 0 8:1 / / rw - ext4 /dev/a rw\n2 1 8:2 /sub /data rw - ext4 /dev/b rw";
-        let own: Vec<_> = host.lines().filter_map(parse_mountinfo).collect();
+        let own: Vec<_> = host.lines().filter_map(MountInfo::parse).collect();
         let is_mounted = |line: &str, dir: &str| has_foreign_mount(line, &own, Path::new(dir));
         let volume = "9 8 8:2 /sub/volumes/x /mnt rw - ext4 /dev/b rw";
         assert!(is_mounted(volume, "/data/volumes"));

@@ -4,6 +4,7 @@ use std::ffi::CString;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
+pub use coracle_files::proc::Stat;
 use rustix::process::{Pid, PidfdFlags, Signal, WaitOptions, WaitStatus};
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space};
 
@@ -334,9 +335,7 @@ fn exit_of(pid: Pid, status: WaitStatus) -> Exit {
 /// Returns the start time of a process in clock ticks since boot. Together with the PID it identifies the process.
 #[must_use]
 pub fn start_time(pid: i32) -> Option<u64> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The second field is the name in parentheses and may hold anything.
-    stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()
+    Some(Stat::of(pid)?.start_ticks)
 }
 
 /// Sets the supplementary groups, the group and the user of the calling thread, in this order. For capabilities see

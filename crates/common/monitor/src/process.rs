@@ -1,7 +1,8 @@
-//! The standard `process_*` families. Source: the process collector of `prometheus/client_golang`, proc_pid_stat(5).
+//! The standard `process_*` families. Source: the process collector of `prometheus/client_golang`.
 
 use std::time::Duration;
 
+use coracle_files::proc::Stat;
 use rustix::process::{Resource, getrlimit};
 
 use crate::text::Text;
@@ -13,12 +14,13 @@ const TICK_MILLIS: u64 = 10;
 #[must_use]
 pub fn start_time_seconds() -> Option<f64> {
     let boot = Duration::from_secs(proc_value("/proc/stat", "btime")?);
-    Some((boot + ticks(stat_field(22)?)).as_secs_f64())
+    Some((boot + ticks(Stat::of("self")?.start_ticks)).as_secs_f64())
 }
 
 /// Writes the current values. Those that `/proc` does not have are left out.
 pub fn write(out: &mut Text) {
-    if let Some((user, system)) = stat_field(14).zip(stat_field(15)) {
+    let stat = Stat::of("self");
+    if let Some(Stat { cpu_ticks: [user, system], .. }) = &stat {
         let help = "User and system CPU time of the process.";
         out.single("process_cpu_seconds_total", "counter", help, ticks(user + system).as_secs_f64());
     }
@@ -26,7 +28,7 @@ pub fn write(out: &mut Text) {
     let open_fds = std::fs::read_dir("/proc/self/fd").ok().map(|entries| entries.count() as u64);
     for (name, help, value) in [
         ("process_resident_memory_bytes", "Resident memory of the process.", resident),
-        ("process_virtual_memory_bytes", "Virtual memory of the process.", stat_field(23)),
+        ("process_virtual_memory_bytes", "Virtual memory of the process.", stat.map(|stat| stat.virtual_bytes)),
         ("process_open_fds", "Open file descriptors.", open_fds),
         ("process_max_fds", "Limit of open file descriptors.", getrlimit(Resource::Nofile).current),
     ] {
@@ -49,13 +51,6 @@ pub(crate) fn write_tasks(out: &mut Text) {
         let help = "Asynchronous tasks, the counterpart of goroutines.";
         out.single("go_goroutines", "gauge", help, runtime.metrics().num_alive_tasks());
     }
-}
-
-/// Returns a field of `/proc/self/stat` by its number in the manual page.
-fn stat_field(number: usize) -> Option<u64> {
-    let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-    // The command name, field 2, may contain spaces.
-    stat.rsplit_once(')')?.1.split_whitespace().nth(number - 3)?.parse().ok()
 }
 
 /// Returns the number after `key` in a file of `/proc`.

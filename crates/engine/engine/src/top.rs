@@ -4,6 +4,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::process::Command;
 
 use coracle_host::Context as _;
+use coracle_host::process::Stat;
 use jiff::{SignedDuration, Zoned};
 
 use crate::{Container, Engine, Error, Result};
@@ -11,7 +12,7 @@ use crate::{Container, Engine, Error, Result};
 /// `USER_HZ`, the unit of times in `/proc`.
 const TICKS_PER_SECOND: i64 = 100;
 /// The major numbers of pseudo-terminals start here.
-const PTY_MAJOR: i64 = 136;
+const PTY_MAJOR: u64 = 136;
 
 impl Engine {
     /// Returns a line of titles and a line for each process. Without `ps_options`, tabs separate the columns. With them,
@@ -32,16 +33,9 @@ fn default_table(pids: &[i32]) -> String {
 
 /// Returns `None` if the process has exited.
 fn row(pid: i32, uptime: i64, users: &str) -> Option<String> {
-    let read =
-        |file| std::fs::read(format!("/proc/{pid}/{file}")).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-    let stat = read("stat").ok()?;
-    let (name, fields) = stat.split_once('(')?.1.rsplit_once(')')?;
-    // Numbered as in proc_pid_stat(5).
-    let field = |number: usize| fields.split_whitespace().nth(number - 3)?.parse::<i64>().ok();
-    let parent = field(4)?;
-    let terminal = field(7)?;
-    let ticks = field(14)? + field(15)?;
-    let age = uptime - field(22)? / TICKS_PER_SECOND;
+    let Stat { name, parent, terminal, cpu_ticks: [user, system], start_ticks, .. } = Stat::of(pid)?;
+    let ticks = (user + system).cast_signed();
+    let age = uptime - start_ticks.cast_signed() / TICKS_PER_SECOND;
     let seconds = ticks / TICKS_PER_SECOND;
     let started = Zoned::now().checked_sub(SignedDuration::from_secs(age)).ok()?;
     let started = started.strftime(if age < 24 * 3600 { "%H:%M" } else { "%b%d" });
@@ -49,7 +43,8 @@ fn row(pid: i32, uptime: i64, users: &str) -> Option<String> {
     let uid = std::fs::metadata(format!("/proc/{pid}")).ok()?.uid().to_string();
     let entry = users.lines().find(|line| line.split(':').nth(2) == Some(&uid));
     let user = entry.and_then(|line| line.split(':').next()).unwrap_or(&uid);
-    let command = match read("cmdline").ok()?.trim_end_matches('\0') {
+    let line = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
+    let command = match String::from_utf8_lossy(&line).trim_end_matches('\0') {
         "" => format!("[{name}]"),
         arguments => arguments.to_owned(),
     };

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
 use anyhow::Result;
-use coracle_host::process;
+use coracle_host::process::{self, Stat};
 use rustix::process::Signal;
 use tokio::io::unix::AsyncFd;
 
@@ -27,10 +27,10 @@ pub(crate) fn marked(cluster: &str, group: Option<u32>) -> Vec<OwnedFd> {
         let line = read(pid, "cmdline");
         (line.starts_with("coracle\0") || program(pid) == program(std::process::id()))
             && !line.split('\0').take(2).any(|word| word.ends_with("kubectl"))
-            && parent_and_group(pid).map(|found| found.1) != group
+            && Stat::of(pid).map(|stat| stat.group) != group
     };
     let is_spared = |pid: u32| {
-        let lineage = std::iter::successors(Some(pid), |pid| Some(parent_and_group(*pid)?.0));
+        let lineage = std::iter::successors(Some(pid), |pid| Some(Stat::of(pid)?.parent));
         lineage.take(ANCESTORS_MAX).take_while(is_marked).any(is_daemon)
     };
     // The ID may have passed to another process before it was opened.
@@ -48,8 +48,8 @@ fn all() -> impl Iterator<Item = u32> {
 
 /// Returns a pidfd for each descendant of `root` in its process group. Daemons that clusters share have left the group.
 pub(crate) fn find(root: u32) -> Vec<OwnedFd> {
-    let Some((_, group)) = parent_and_group(root) else { return Vec::new() };
-    let parent_of_member = |pid| parent_and_group(pid).filter(|found| found.1 == group).map(|found| found.0);
+    let Some(Stat { group, .. }) = Stat::of(root) else { return Vec::new() };
+    let parent_of_member = |pid: u32| Stat::of(pid).filter(|stat| stat.group == group).map(|stat| stat.parent);
 
     let mut members: Vec<(u32, u32)> = all().filter_map(|pid| Some((pid, parent_of_member(pid)?))).collect();
 
@@ -91,17 +91,10 @@ pub(crate) async fn end(mut pidfds: Vec<OwnedFd>, grace: Duration) -> Result<()>
 
 /// It is 0 if its leader is outside of this PID namespace, which rustix's `getpgrp` cannot return.
 pub(crate) fn own_group() -> Option<u32> {
-    Some(parent_and_group(std::process::id())?.1)
+    Some(Stat::of("self")?.group)
 }
 
 /// Returns the process group of this process's parent.
 pub(crate) fn parents_group() -> Option<u32> {
-    Some(parent_and_group(std::os::unix::process::parent_id())?.1)
-}
-
-fn parent_and_group(pid: u32) -> Option<(u32, u32)> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // They follow the name, which may hold anything, and the state.
-    let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(1);
-    Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))
+    Some(Stat::of(std::os::unix::process::parent_id())?.group)
 }

@@ -6,6 +6,8 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use coracle_files::proc::Stat;
+
 use crate::files::{create_dir, failed};
 use crate::snapshot::DirSnapshot;
 use crate::{Error, Ownership, Result};
@@ -13,8 +15,6 @@ use crate::{Error, Ownership, Result};
 /// How long to wait for a killed process to release the lock.
 const EXIT_WAIT_MAX: Duration = Duration::from_secs(10);
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// `PF_EXITING` of the kernel's `include/linux/sched.h`.
-const FLAG_EXITING: u64 = 0x4;
 /// SIGKILL's bit in a signal mask.
 const SIGKILL_MASK: u64 = 1 << 8;
 
@@ -22,18 +22,17 @@ const SETTINGS: &str = "cluster.json";
 
 /// Returns whether a process is exiting or has a pending SIGKILL.
 fn is_exiting(pid: &str) -> bool {
-    let read = |file: &str| std::fs::read_to_string(Path::new("/proc").join(pid).join(file)).unwrap_or_default();
-    let stat = read("stat");
-    let status = read("status");
-    // The command name may contain parentheses, so the fields start after the last one.
-    let mut fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
-    let state = fields.next().unwrap_or("X");
-    let flags: u64 = fields.nth(5).and_then(|field| field.parse().ok()).unwrap_or_default();
+    // The holder of the lock has not written its PID yet.
+    if pid.is_empty() {
+        return false;
+    }
+    let Some(stat) = Stat::of(pid) else { return true };
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let pending = |line: &str| {
         let set = line.strip_prefix("SigPnd:").or_else(|| line.strip_prefix("ShdPnd:"));
         set.and_then(|set| u64::from_str_radix(set.trim(), 16).ok()).is_some_and(|set| set & SIGKILL_MASK != 0)
     };
-    matches!(state, "Z" | "X") || flags & FLAG_EXITING != 0 || status.lines().any(pending)
+    matches!(stat.state, 'Z' | 'X') || stat.is_exiting || status.lines().any(pending)
 }
 
 /// A cluster's data directory and the paths in it.

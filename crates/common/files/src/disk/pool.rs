@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 
 use super::{Usage, magic};
+use crate::proc::{MountInfo, unescape};
 
 /// A directory can be mounted over itself.
 const LAYERS_MAX: usize = 4;
@@ -57,25 +58,18 @@ fn find_backing(path: &Path) -> Option<Backing> {
     }
 
     let id = rustix::fs::statx(CWD, path, AtFlags::empty(), StatxFlags::MNT_ID).ok()?.stx_mnt_id;
-    let start = format!("{id} ");
     let mounts = std::fs::read("/proc/thread-self/mountinfo").ok()?;
-    parse_backing(String::from_utf8_lossy(&mounts).lines().find(|line| line.starts_with(&start))?)
+    backing(&String::from_utf8_lossy(&mounts).lines().filter_map(MountInfo::parse).find(|mount| mount.id == id)?)
 }
 
-/// Source: proc_pid_mountinfo(5).
-fn parse_backing(line: &str) -> Option<Backing> {
-    let (mount, file_system) = line.split_once(" - ")?;
-    let mut fields = file_system.split(' ');
-    let kind = fields.next()?;
-    let source = fields.next()?;
-    let directory = |path: &str| path.starts_with('/').then(|| Backing::Directory(path.replace("\\040", " ").into()));
-
-    match kind {
+fn backing(mount: &MountInfo) -> Option<Backing> {
+    let directory = |path: &str| path.starts_with('/').then(|| Backing::Directory(path.into()));
+    match mount.fs_type.as_str() {
         // This number is that of the whole file system.
-        "btrfs" => Some(Backing::Named(mount.split(' ').nth(2)?.to_owned())),
-        "zfs" => Some(Backing::Named(source.split('/').next()?.to_owned())),
-        "overlay" => directory(fields.next()?.split(',').find_map(|option| option.strip_prefix("upperdir="))?),
-        _ => directory(source),
+        "btrfs" => Some(Backing::Named(mount.device.clone())),
+        "zfs" => Some(Backing::Named(mount.source.split('/').next()?.to_owned())),
+        "overlay" => directory(&unescape(mount.fs_options.split(',').find_map(|it| it.strip_prefix("upperdir="))?)),
+        _ => directory(&mount.source),
     }
 }
 
@@ -92,7 +86,8 @@ mod tests {
             ("fuse /my\\040disk rw", Some(Backing::Directory("/my disk".into()))),
             ("fuse.sshfs nas:/data rw", None),
         ] {
-            assert_eq!(parse_backing(&format!("40 1 0:31 / /mnt rw shared:1 - {file_system}")), expected);
+            let mount = MountInfo::parse(&format!("40 1 0:31 / /mnt rw shared:1 - {file_system}")).unwrap();
+            assert_eq!(backing(&mount), expected);
         }
     }
 }

@@ -5,30 +5,30 @@
 
 use std::time::Duration;
 
+use coracle_files::proc::Stat;
+
 use super::stats::{Stats, TICK_MILLIS};
 
 /// Adds up the processes that still exist.
 pub(super) fn measure(pids: &[i32]) -> Stats {
-    let read = |pid: &i32, file: &str| std::fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
-    sum(pids.iter().map(|pid| (read(pid, "stat"), read(pid, "status"))))
+    let status = |pid: &i32| std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    sum(pids.iter().map(|pid| (Stat::of(pid).unwrap_or_default(), status(pid))))
 }
 
-/// Takes the files `stat` and `status` of each process. Source: proc_pid_stat(5), proc_pid_status(5).
-fn sum(processes: impl Iterator<Item = (String, String)>) -> Stats {
+/// Takes the files `stat` and `status` of each process. Source: proc_pid_status(5).
+fn sum(processes: impl Iterator<Item = (Stat, String)>) -> Stats {
     let mut user = 0;
     let mut system = 0;
     let mut resident = 0;
     let mut anonymous = 0;
     let mut threads = 0;
     for (stat, status) in processes {
-        let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
-        let ticks = |position: usize| fields.get(position - 3).and_then(|text| text.parse().ok()).unwrap_or(0_u64);
         let number = |key: &str| {
             let line = status.lines().find_map(|line| line.strip_prefix(key));
             line.and_then(|line| line.split_whitespace().next()?.parse().ok()).unwrap_or(0_u64)
         };
-        user += ticks(14) + ticks(16);
-        system += ticks(15) + ticks(17);
+        user += stat.cpu_ticks[0] + stat.children_cpu_ticks[0];
+        system += stat.cpu_ticks[1] + stat.children_cpu_ticks[1];
         resident += number("VmRSS:") << 10;
         anonymous += number("RssAnon:") << 10;
         threads += number("Threads:");
@@ -47,8 +47,8 @@ mod tests {
     #[test]
     fn adds_up_processes_and_their_reaped_children() {
         let process = || {
-            let stat = "7 (a) b) S 1 7 7 0 -1 0 9 9 0 0 100 20 3 4 20 0 2 0 55";
-            (stat.to_owned(), "Name:\ta\nVmRSS:\t  2048 kB\nRssAnon:\t 1024 kB\nThreads:\t2\n".to_owned())
+            let stat = Stat { cpu_ticks: [100, 20], children_cpu_ticks: [3, 4], ..Stat::default() };
+            (stat, "Name:\ta\nVmRSS:\t  2048 kB\nRssAnon:\t 1024 kB\nThreads:\t2\n".to_owned())
         };
         let stats = sum([process(), process(), Default::default()].into_iter());
         assert_eq!(stats.cpu.total, Some(Duration::from_millis(2540)));

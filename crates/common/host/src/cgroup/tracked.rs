@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use coracle_files::proc::Stat;
 use rustix::thread::UnshareFlags;
 
 use super::subtree;
@@ -104,7 +105,7 @@ pub(super) fn is_frozen(dir: &Path) -> bool {
 
 /// Returns whether no member runs.
 pub(super) fn has_stopped(dir: &Path) -> bool {
-    pids(dir).into_iter().all(|pid| matches!(state(pid), None | Some('T' | 't' | 'Z' | 'X')))
+    pids(dir).into_iter().all(|pid| Stat::of(pid).is_none_or(|stat| matches!(stat.state, 'T' | 't' | 'Z' | 'X')))
 }
 
 /// Removes the files of one group that has no members, so that its directory can be removed.
@@ -135,7 +136,7 @@ fn added(dir: &Path) -> impl Iterator<Item = (PathBuf, Option<i32>)> + use<> {
         let (pid, start) = name.to_str()?.split_once('-')?;
         let pid = pid.parse::<i32>().ok()?;
         let start = start.parse::<u64>().ok()?;
-        let is_live = process::start_time(pid) == Some(start) && !matches!(state(pid), None | Some('Z' | 'X'));
+        let is_live = Stat::of(pid).is_some_and(|stat| stat.start_ticks == start && !matches!(stat.state, 'Z' | 'X'));
         Some((entry.path(), is_live.then_some(pid)))
     })
 }
@@ -152,12 +153,6 @@ fn scan() -> Scan {
 
 fn identity(path: &Path) -> Option<(u64, u64)> {
     std::fs::metadata(path).ok().map(|metadata| (metadata.dev(), metadata.ino()))
-}
-
-/// Source: proc_pid_stat(5).
-fn state(pid: i32) -> Option<char> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    stat.rsplit_once(')')?.1.trim_start().chars().next()
 }
 
 #[cfg(test)]

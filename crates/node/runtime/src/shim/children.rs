@@ -5,6 +5,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 use coracle_cdi::Stage;
+use coracle_host::process::Stat;
 use coracle_host::process::{Cloned, Exit, Namespace};
 use coracle_host::{Context, Error, Result, fs as host_fs, info, process, unix};
 use rustix::event::epoll::EventFlags;
@@ -568,14 +569,7 @@ impl Shim {
 
     /// The kernel kills the other processes of a PID namespace when PID 1 exits, and reports their exits first.
     fn is_pause_process_exiting(&self) -> bool {
-        /// Source: `PF_EXITING` in the field `flags` of proc_pid_stat(5).
-        const EXITING: u64 = 4;
-        if !self.spec.shared_pid {
-            return false;
-        }
-        let Ok(stat) = std::fs::read_to_string(proc_of(&self.spec).join("1/stat")) else { return false };
-        let flags = stat.rsplit(')').next().and_then(|fields| fields.split_whitespace().nth(6)?.parse::<u64>().ok());
-        flags.is_some_and(|flags| flags & EXITING != 0)
+        self.spec.shared_pid && Stat::read(&proc_of(&self.spec).join("1")).is_some_and(|stat| stat.is_exiting)
     }
 
     fn oom_killed(&self, id: &str) -> bool {

@@ -5,6 +5,7 @@ use std::path::Path;
 use coracle_cri::{FsUsage, InterfaceStats};
 use coracle_host::cgroup::Ceiling;
 use coracle_host::info;
+use coracle_host::process::Stat;
 use coracle_json::{Value, json};
 use coracle_plan_pods::qos::QosClass;
 
@@ -64,25 +65,23 @@ impl Summary<'_> {
         Value::Array(all.into_iter().collect())
     }
 
-    /// Returns this process, which also holds the built-in runtime. Source: proc_pid_stat(5).
+    /// Returns this process, which also holds the built-in runtime.
     fn kubelet(&mut self, booted: i64) -> Value {
-        let stat = read("/proc/self/stat");
+        let stat = Stat::of("self").unwrap_or_default();
         let status = read("/proc/self/status");
-        let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
-        let number = |position: usize| fields.get(position - 3).and_then(|text| text.parse().ok()).unwrap_or(0_u64);
-        let started = booted + (number(22) * TICK_NANOS).cast_signed();
+        let started = booted + (stat.start_ticks * TICK_NANOS).cast_signed();
         let resident = field(&status, "VmRSS:") << 10;
         let mut value = json!({
             "name": "kubelet",
             "startTime": time(started),
-            "cpu": self.cpu("kubelet", started, self.now, (number(14) + number(15)) * TICK_NANOS),
+            "cpu": self.cpu("kubelet", started, self.now, stat.cpu_ticks.iter().sum::<u64>() * TICK_NANOS),
             "memory": {
                 "time": time(self.now),
                 "usageBytes": resident,
                 "workingSetBytes": resident,
                 "rssBytes": field(&status, "RssAnon:") << 10,
-                "pageFaults": number(10) + number(12),
-                "majorPageFaults": number(12),
+                "pageFaults": stat.minor_faults + stat.major_faults,
+                "majorPageFaults": stat.major_faults,
             },
         });
 
