@@ -1,6 +1,7 @@
 //! The string, regular expression and named format libraries.
 
 use coracle_api_meta::regexp::SizeBudget;
+use data_encoding::{HEXLOWER, HEXUPPER};
 use std::sync::OnceLock;
 
 use regex::Regex;
@@ -194,8 +195,8 @@ fn formatted(verb: char, precision: Option<usize>, arg: &Val<'_>) -> Result<Stri
         ('x', Val::Uint(value)) => format!("{value:x}"),
         ('X', Val::Int(value)) => format!("{value:X}"),
         ('X', Val::Uint(value)) => format!("{value:X}"),
-        ('x', Val::Str(text)) => text.bytes().map(|byte| format!("{byte:02x}")).collect(),
-        ('X', Val::Str(text)) => text.bytes().map(|byte| format!("{byte:02X}")).collect(),
+        ('x', Val::Str(text)) => HEXLOWER.encode(text.as_bytes()),
+        ('X', Val::Str(text)) => HEXUPPER.encode(text.as_bytes()),
         _ => {
             return Err(EvalError::other(format!(
                 "could not parse formatting clause: unrecognized formatting clause \"{verb}\""

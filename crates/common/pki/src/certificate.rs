@@ -2,6 +2,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use data_encoding::HEXLOWER;
 use jiff::{SignedDuration, Timestamp};
 use x509_parser::prelude::*;
 
@@ -158,7 +159,7 @@ pub fn public_key_sha256(cert_pem: &str) -> Result<String> {
     let first = certificates.first().ok_or_else(|| Error::Read("no certificate in the PEM text".to_owned()))?;
     let (_, certificate) = X509Certificate::from_der(first).map_err(|error| Error::Read(error.to_string()))?;
     let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, certificate.public_key().raw);
-    Ok(digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
+    Ok(HEXLOWER.encode(digest.as_ref()))
 }
 
 #[cfg(test)]

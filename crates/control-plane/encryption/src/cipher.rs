@@ -205,7 +205,7 @@ mod tests {
     fn secretbox_matches_nacl() {
         let cipher = XSalsa20Poly1305::new_from_slice(&[1; 32]).expect("a key");
         let sealed = cipher.encrypt(&[2; 24].into(), &[3; 64][..]).expect("sealed");
-        let hex: String = sealed.iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex = data_encoding::HEXLOWER.encode(&sealed);
         assert_eq!(
             hex,
             "8442bc313f4626f1359e3b50122b6ce6fe66ddfe7d39d14e637eb4fd5b45beadab55198df6ab5368439792a23c87db70acb6156dc5ef957ac04f6276cf6093b84be77ff0849cc33e34b7254d5a8f65ad"

@@ -12,6 +12,7 @@ use coracle_api_types::Object;
 use coracle_api_types::node::is_ready;
 use coracle_json::json;
 use coracle_plan_core::{Action, EventKind, Plan, node, pod, time};
+use data_encoding::HEXLOWER;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{AttachedVolume, Node, PersistentVolume, Pod};
 use k8s_openapi::api::storage::v1::{VolumeAttachment, VolumeAttachmentSource, VolumeAttachmentSpec};
@@ -57,7 +58,7 @@ impl VolumeId {
     #[must_use]
     pub fn attachment_name(&self, node: &str) -> String {
         let digest = Sha256::digest(format!("{}{}{node}", self.handle, self.driver));
-        digest.iter().fold("csi-".to_owned(), |name, byte| name + &format!("{byte:02x}"))
+        format!("csi-{}", HEXLOWER.encode(&digest))
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use coracle_api_types::Object;
 use coracle_plan_core::{Action, Plan};
+use data_encoding::HEXLOWER;
 use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
 use sha2::{Digest as _, Sha256};
 
@@ -38,8 +39,8 @@ pub fn plan(existing: &[Arc<ClusterTrustBundle>], ca_pem: &str) -> Plan {
 }
 
 fn name_for(ca_pem: &str) -> String {
-    let digits: Vec<String> = Sha256::digest(ca_pem)[..HASH_BYTES].iter().map(|byte| format!("{byte:02x}")).collect();
-    format!("{}:{}", SIGNER.replace('/', ":"), digits.concat())
+    let digits = HEXLOWER.encode(&Sha256::digest(ca_pem)[..HASH_BYTES]);
+    format!("{}:{digits}", SIGNER.replace('/', ":"))
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use coracle_bootstrap::{ClusterSettings, DataDir, EtcdLocation};
 use coracle_encryption::{ClusterKey, Encryption};
 use coracle_instance::{STOP_TIMEOUT, Scope};
 use coracle_store::{Embedded, Etcd, EtcdOptions, Limits, Options, Store};
+use data_encoding::HEXLOWER;
 use sha2::{Digest as _, Sha256};
 
 /// The `--etcd-*` flags. Without `servers`, the cluster uses the store that it used before.
@@ -317,7 +318,7 @@ pub fn derive_cluster_key(signing_key_pem: &str) -> String {
 fn etcd_options(location: &EtcdLocation, cluster_key: &str, encryption: Arc<Encryption>) -> EtcdOptions {
     // Servers must share the cluster key, unless a configuration supplies the keys.
     let digest = Sha256::digest(format!("cluster ID of {}", cluster_key.trim()));
-    let cluster_id = digest.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
+    let cluster_id = HEXLOWER.encode(&digest[..8]);
     EtcdOptions {
         ca_file: location.ca_file.clone(),
         identity_files: location.cert_file.clone().zip(location.key_file.clone()),

@@ -4,6 +4,7 @@ use std::fmt;
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 use aws_lc_rs::hmac;
+use data_encoding::HEXLOWER_PERMISSIVE;
 
 use crate::{Error, Result};
 
@@ -34,10 +35,8 @@ impl CertificateKey {
 
     /// Parses the key from hexadecimal digits. The error does not repeat the text.
     pub fn parse(text: &str) -> std::result::Result<Self, InvalidCertificateKey> {
-        let digits: Option<Vec<u32>> = text.chars().map(|digit| digit.to_digit(16)).collect();
-        let digits = digits.filter(|digits| digits.len() == 2 * KEY_BYTES);
-        let digits = digits.ok_or(InvalidCertificateKey)?;
-        Ok(Self(std::array::from_fn(|index| (digits[2 * index] * 16 + digits[2 * index + 1]) as u8)))
+        let bytes = HEXLOWER_PERMISSIVE.decode(text.as_bytes()).map_err(|_| InvalidCertificateKey)?;
+        bytes.try_into().map(Self).map_err(|_| InvalidCertificateKey)
     }
 
     /// Returns the nonce, followed by the ciphertext.
@@ -60,7 +59,7 @@ impl CertificateKey {
 
 impl fmt::Display for CertificateKey {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(formatter, "{byte:02x}"))
+        formatter.write_str(&HEXLOWER_PERMISSIVE.encode(&self.0))
     }
 }
 

@@ -2,6 +2,7 @@
 
 use base64::Engine as _;
 use coracle_pki::{Authority, Issued, LeafParams, TokenKey, certificate_info, key_matches};
+use data_encoding::HEXLOWER;
 use jiff::{SignedDuration, Timestamp};
 
 use crate::files::{create_dir, failed, read, write};
@@ -144,7 +145,7 @@ pub fn fingerprint(data_dir: &DataDir, content: &[u8]) -> Result<String> {
     use aws_lc_rs::hmac;
     let secret = read(&data_dir.pki("sa.key"))?.ok_or_else(|| Error::NoCluster(data_dir.root().to_owned()))?;
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret.trim().as_bytes()), content);
-    Ok(tag.as_ref().iter().take(6).map(|byte| format!("{byte:02x}")).collect())
+    Ok(HEXLOWER.encode(&tag.as_ref()[..6]))
 }
 
 /// Issues the certificates of a stacked etcd's member and of its client, if they are missing or near expiry. They have

@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use data_encoding::HEXUPPER;
 use x509_parser::x509::{AttributeTypeAndValue, X509Name};
 
 const ATTRIBUTES: [(&str, &str); 17] = [
@@ -55,11 +56,7 @@ fn attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
         length @ 0x80..0x100 => format!("81{length:02X}"),
         length => format!("82{length:04X}"),
     };
-    let mut text = format!("{}=#{:02X}{length}", name.unwrap_or(&oid), value.tag().0);
-    for byte in value.data {
-        let _ = write!(text, "{byte:02X}");
-    }
-    text
+    format!("{}=#{:02X}{length}{}", name.unwrap_or(&oid), value.tag().0, HEXUPPER.encode(value.data))
 }
 
 fn escaped(value: &str) -> String {

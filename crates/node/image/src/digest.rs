@@ -4,6 +4,7 @@ use std::fmt;
 use std::io::{self, Read, Write};
 
 use aws_lc_rs::digest::{Context, SHA256, SHA384, SHA512};
+use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 
 use crate::{Error, Result};
@@ -118,7 +119,7 @@ impl Hasher {
 
     /// Returns the digest of all that was added.
     pub fn finish(self) -> Digest {
-        let hex: String = self.context.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex = HEXLOWER.encode(self.context.finish().as_ref());
         Digest(format!("{}:{hex}", self.algorithm))
     }
 }

@@ -10,6 +10,7 @@ use coracle_cri::{AuthConfig, Image};
 use coracle_host::fs::replace;
 use coracle_keyring::{Credentials, repository};
 use coracle_tasks::locked;
+use data_encoding::HEXLOWER;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -98,7 +99,7 @@ impl Credential {
 fn hash(auth: &AuthConfig) -> String {
     let mut hash = Sha256::new();
     hash.update(coracle_json::to_vec(auth).unwrap_or_default());
-    hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
+    HEXLOWER.encode(&hash.finalize())
 }
 
 impl Access {

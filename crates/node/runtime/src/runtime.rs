@@ -12,6 +12,7 @@ use coracle_host::cgroup::Cgroups;
 use coracle_host::mount::{self, Attributes};
 use coracle_host::{Context, info};
 use coracle_image::{Digest, ImageStore};
+use data_encoding::HEXLOWER;
 use tokio::sync::{broadcast, watch};
 
 use crate::client::ShimClient;
@@ -239,15 +240,9 @@ pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T>
 
 /// Generates a random ID of 64 hex digits.
 pub(crate) fn new_id() -> Result<String> {
-    use std::fmt::Write;
     use std::io::Read;
     let mut bytes = [0; 32];
     let mut source = std::fs::File::open("/dev/urandom").map_err(internal)?;
     source.read_exact(&mut bytes).map_err(internal)?;
-    let mut id = String::with_capacity(64);
-    for byte in bytes {
-        // Writing to a string does not fail.
-        write!(id, "{byte:02x}").ok();
-    }
-    Ok(id)
+    Ok(HEXLOWER.encode(&bytes))
 }

@@ -15,6 +15,7 @@ use std::io;
 use coracle_api_meta::{GroupVersion, Gvk, Map, Value};
 use coracle_api_types::catalogue;
 use coracle_json::json;
+use data_encoding::HEXUPPER;
 use sha2::{Digest, Sha256};
 
 use crate::model::Schemas;
@@ -109,7 +110,7 @@ pub fn hash(kubernetes: coracle_api_meta::KubeVersion, gv: &GroupVersion, resour
     for resource in resources {
         digest.update(format!("{:?}", Served { custom: None, ..resource.clone() }));
     }
-    digest.finalize().iter().map(|byte| format!("{byte:02X}")).collect()
+    HEXUPPER.encode(&digest.finalize())
 }
 
 /// Renders the response to `/openapi/v3`.

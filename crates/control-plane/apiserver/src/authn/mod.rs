@@ -23,6 +23,7 @@ use coracle_pki::{BootstrapToken, CertificateInfo, Jwt, LEGACY_ISSUER};
 use coracle_store::{Key, Store};
 use coracle_streams::UpgradeKind;
 use coracle_tasks::{Task, locked};
+use data_encoding::HEXLOWER;
 use futures::future::BoxFuture;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, header};
@@ -159,8 +160,7 @@ pub(crate) fn certificate_user(der: &[u8]) -> Result<Option<UserInfo>, String> {
     let groups: Vec<&str> = info.organizations.iter().map(String::as_str).collect();
     let mut user = UserInfo::authenticated(&info.common_name, &groups);
     uid.clone_into(&mut user.uid);
-    let digest = Sha256::digest(der);
-    let hex: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
+    let hex = HEXLOWER.encode(&Sha256::digest(der));
     user.extra.insert(CREDENTIAL_ID.to_owned(), vec![format!("X509SHA256={hex}")]);
     Ok(Some(user))
 }

@@ -6,6 +6,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use aws_lc_rs::digest::{SHA256, digest};
+use data_encoding::HEXLOWER;
 
 const SUBSYSTEM: &str = "apiserver_envelope_encryption";
 /// Maximum number of key IDs with their own series.
@@ -15,8 +16,7 @@ const BOUNDS: usize = 20;
 
 /// Returns `sha256:<digest>`, the form in which key IDs are exposed.
 pub(crate) fn hash(text: &str) -> String {
-    let hex: String = digest(&SHA256, text.as_bytes()).as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-    format!("sha256:{hex}")
+    format!("sha256:{}", HEXLOWER.encode(digest(&SHA256, text.as_bytes()).as_ref()))
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -15,6 +15,7 @@ use coracle_api_meta::{Gvk, yaml};
 use coracle_api_types::Object;
 use coracle_client::{Api, DeleteParams, ListParams};
 use coracle_files::{WatchFlags, Watcher};
+use data_encoding::HEXLOWER;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod, Toleration};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
@@ -236,7 +237,7 @@ fn digest_of(text: &str, path: &Path, node_name: &str) -> String {
     hash.update(node_name);
     hash.update(path.as_os_str().as_encoded_bytes());
     hash.update(text);
-    hash.finalize().iter().take(16).map(|byte| format!("{byte:02x}")).collect()
+    HEXLOWER.encode(&hash.finalize()[..16])
 }
 
 /// Gives the pod its name, UID, node and annotations.

@@ -9,6 +9,7 @@ use coracle_api_meta::{GroupVersion, Gvk, Status, Value};
 use coracle_api_schema::builtin_of;
 use coracle_api_schema::openapi::{self, Served, ServedSubresource, gnostic};
 use coracle_client::BoxError;
+use data_encoding::HEXUPPER;
 use http::{HeaderValue, StatusCode, header};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
@@ -278,7 +279,7 @@ fn merged(local: &Bytes, parts: &[Arc<Value>]) -> Swagger {
 }
 
 pub(super) fn etag_of(digest: &[u8]) -> String {
-    digest.iter().take(16).map(|byte| format!("{byte:02X}")).collect()
+    HEXUPPER.encode(&digest[..16])
 }
 
 fn resources_by_version(resources: &Resources) -> Vec<(GroupVersion, Vec<Arc<Resource>>)> {

@@ -6,6 +6,7 @@ use coracle_api_meta::{FieldError, FieldPath, Gvk, KubeVersion, Status, Value};
 use coracle_api_schema::crd::CompiledSchema;
 use coracle_api_schema::{self as schema, DecodeError, Decoded, Limits, builtin, proto};
 use coracle_json::json;
+use data_encoding::HEXLOWER;
 
 use super::limits::LIMITS;
 use crate::request::RequestCtx;
@@ -40,7 +41,7 @@ fn summary(body: &[u8]) -> String {
     match body.first() {
         None => "<empty>".to_owned(),
         Some(b'{') => format!("{}{more}", String::from_utf8_lossy(start)),
-        Some(_) => format!("{}{more}", start.iter().map(|byte| format!("{byte:02x}")).collect::<String>()),
+        Some(_) => format!("{}{more}", HEXLOWER.encode(start)),
     }
 }
 
