@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use coracle_api_types::Object;
 use coracle_api_types::node::is_ready;
 use coracle_json::json;
@@ -16,7 +17,6 @@ use data_encoding::HEXLOWER;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{AttachedVolume, Node, PersistentVolume, Pod};
 use k8s_openapi::api::storage::v1::{VolumeAttachment, VolumeAttachmentSource, VolumeAttachmentSpec};
-use sha2::{Digest, Sha256};
 
 /// How long an unhealthy node may keep a volume that no pod needs. Source: `ReconcilerMaxWaitForUnmountDuration`.
 const UNMOUNT_WAIT_MAX: Duration = Duration::from_secs(360);
@@ -57,8 +57,8 @@ impl VolumeId {
     /// Returns the name of the volume's VolumeAttachment for a node.
     #[must_use]
     pub fn attachment_name(&self, node: &str) -> String {
-        let digest = Sha256::digest(format!("{}{}{node}", self.handle, self.driver));
-        format!("csi-{}", HEXLOWER.encode(&digest))
+        let hash = digest(&SHA256, format!("{}{}{node}", self.handle, self.driver).as_bytes());
+        format!("csi-{}", HEXLOWER.encode(hash.as_ref()))
     }
 }
 

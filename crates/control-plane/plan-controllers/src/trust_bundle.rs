@@ -3,11 +3,11 @@
 
 use std::sync::Arc;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use coracle_api_types::Object;
 use coracle_plan_core::{Action, Plan};
 use data_encoding::HEXLOWER;
 use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
-use sha2::{Digest as _, Sha256};
 
 /// The signer whose bundles the publisher owns.
 pub const SIGNER: &str = "kubernetes.io/kube-apiserver-serving";
@@ -39,7 +39,7 @@ pub fn plan(existing: &[Arc<ClusterTrustBundle>], ca_pem: &str) -> Plan {
 }
 
 fn name_for(ca_pem: &str) -> String {
-    let digits = HEXLOWER.encode(&Sha256::digest(ca_pem)[..HASH_BYTES]);
+    let digits = HEXLOWER.encode(&digest(&SHA256, ca_pem.as_bytes()).as_ref()[..HASH_BYTES]);
     format!("{}:{digits}", SIGNER.replace('/', ":"))
 }
 

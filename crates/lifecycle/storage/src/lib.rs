@@ -9,12 +9,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use aws_lc_rs::digest::{SHA256, digest};
 use coracle_bootstrap::{ClusterSettings, DataDir, EtcdLocation};
 use coracle_encryption::{ClusterKey, Encryption};
 use coracle_instance::{STOP_TIMEOUT, Scope};
 use coracle_store::{Embedded, Etcd, EtcdOptions, Limits, Options, Store};
 use data_encoding::HEXLOWER;
-use sha2::{Digest as _, Sha256};
 
 /// The `--etcd-*` flags. Without `servers`, the cluster uses the store that it used before.
 #[derive(Debug, Clone, Default)]
@@ -312,13 +312,14 @@ fn options_with_key(key: &str, location: &EtcdLocation) -> Result<EtcdOptions> {
 #[must_use]
 pub fn derive_cluster_key(signing_key_pem: &str) -> String {
     let body: String = signing_key_pem.split_whitespace().collect();
-    ClusterKey::from_random(Sha256::digest(format!("cluster key of {body}")).into()).text()
+    let hash = digest(&SHA256, format!("cluster key of {body}").as_bytes());
+    ClusterKey::from_random(hash.as_ref().try_into().expect("the length of a SHA-256 digest")).text()
 }
 
 fn etcd_options(location: &EtcdLocation, cluster_key: &str, encryption: Arc<Encryption>) -> EtcdOptions {
     // Servers must share the cluster key, unless a configuration supplies the keys.
-    let digest = Sha256::digest(format!("cluster ID of {}", cluster_key.trim()));
-    let cluster_id = HEXLOWER.encode(&digest[..8]);
+    let hash = digest(&SHA256, format!("cluster ID of {}", cluster_key.trim()).as_bytes());
+    let cluster_id = HEXLOWER.encode(&hash.as_ref()[..8]);
     EtcdOptions {
         ca_file: location.ca_file.clone(),
         identity_files: location.cert_file.clone().zip(location.key_file.clone()),

@@ -101,7 +101,6 @@ impl From<Digest> for String {
 #[derive(Clone)]
 pub struct Hasher {
     algorithm: &'static str,
-    /// AWS-LC has assembly for CPUs without SHA instructions, which `sha2` lacks.
     context: Context,
 }
 

@@ -7,11 +7,11 @@ use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use coracle_host::{Context, Result};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
-use sha2::{Digest as _, Sha256};
 
 /// What a lock protects.
 #[derive(Debug, Clone, Copy)]
@@ -40,8 +40,8 @@ impl Key<'_> {
             Self::Temporary(name) => ("temporary", name),
             Self::CacheMount(name) => ("cache-mount", name),
         };
-        let hash = Sha256::digest(format!("{kind}/{name}"));
-        hash.iter().take(7).fold(0, |offset, byte| offset << 8 | i64::from(*byte))
+        let hash = digest(&SHA256, format!("{kind}/{name}").as_bytes());
+        hash.as_ref().iter().take(7).fold(0, |offset, byte| offset << 8 | i64::from(*byte))
     }
 }
 

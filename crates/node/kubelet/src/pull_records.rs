@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
+use aws_lc_rs::digest::{self, SHA256};
 use coracle_api_types::Object;
 use coracle_cri::{AuthConfig, Image};
 use coracle_host::fs::replace;
@@ -13,7 +14,6 @@ use coracle_tasks::locked;
 use data_encoding::HEXLOWER;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 
 /// The name of the records in the kubelet's root directory.
 pub(crate) const FILE: &str = "pulled-images.json";
@@ -97,9 +97,7 @@ impl Credential {
 }
 
 fn hash(auth: &AuthConfig) -> String {
-    let mut hash = Sha256::new();
-    hash.update(coracle_json::to_vec(auth).unwrap_or_default());
-    HEXLOWER.encode(&hash.finalize())
+    HEXLOWER.encode(digest::digest(&SHA256, &coracle_json::to_vec(auth).unwrap_or_default()).as_ref())
 }
 
 impl Access {

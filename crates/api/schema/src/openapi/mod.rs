@@ -12,11 +12,11 @@ mod schema;
 use std::collections::BTreeSet;
 use std::io;
 
+use aws_lc_rs::digest::{self, SHA256};
 use coracle_api_meta::{GroupVersion, Gvk, Map, Value};
 use coracle_api_types::catalogue;
 use coracle_json::json;
 use data_encoding::HEXUPPER;
-use sha2::{Digest, Sha256};
 
 use crate::model::Schemas;
 
@@ -104,13 +104,13 @@ pub fn path_of(gv: &GroupVersion) -> String {
 /// Returns the `hash` for the document's URL and `ETag`, without rendering it. It changes whenever the document does.
 #[must_use]
 pub fn hash(kubernetes: coracle_api_meta::KubeVersion, gv: &GroupVersion, resources: &[Served]) -> String {
-    let mut digest = Sha256::new();
-    digest.update(env!("CARGO_PKG_VERSION"));
-    digest.update(format!("{kubernetes} {gv:?}"));
+    let mut digest = digest::Context::new(&SHA256);
+    digest.update(env!("CARGO_PKG_VERSION").as_bytes());
+    digest.update(format!("{kubernetes} {gv:?}").as_bytes());
     for resource in resources {
-        digest.update(format!("{:?}", Served { custom: None, ..resource.clone() }));
+        digest.update(format!("{:?}", Served { custom: None, ..resource.clone() }).as_bytes());
     }
-    HEXUPPER.encode(&digest.finalize())
+    HEXUPPER.encode(digest.finish().as_ref())
 }
 
 /// Renders the response to `/openapi/v3`.

@@ -6,11 +6,11 @@ use std::time::Duration;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Map, Status, Value};
 use coracle_json::json;
-use sha2::{Digest, Sha256};
 
 use super::{Attempt, Operation};
 use crate::cache::Cache;
 use crate::config::access::ImagePolicy;
+use crate::identity::sha256;
 use crate::outgoing::webhook_client::WebhookClient;
 
 const CACHED_MAX: usize = 1024;
@@ -35,7 +35,7 @@ impl ImageReviews {
 
     /// Returns the status of a review, from the cache if possible.
     async fn review(&self, spec: &Value) -> Result<Value, String> {
-        let key: [u8; 32] = Sha256::digest(spec.to_string().as_bytes()).into();
+        let key = sha256(spec.to_string());
         if let Some(cached) = self.cache.get(&key) {
             return Ok(cached);
         }

@@ -17,13 +17,13 @@ use coracle_api_policy::{
 use coracle_api_schema::{Limits, Schemas, TypeId, builtin_of, decode_value};
 use coracle_json::json;
 use coracle_store::{Entry, Store};
-use sha2::{Digest, Sha256};
 
 use super::webhooks::{converted, equivalents};
 use super::{Attempt, Chain, Operation, Reinvocation, View, entries, options};
 use crate::authz::Verdict;
 use crate::cache::Cache;
 use crate::derived::Derived;
+use crate::identity::sha256;
 use crate::request::attributes::read_selectors;
 use crate::storage::resources::{Resource, object_key, object_key_of};
 use crate::storage::{self, all_objects as stored, conversion, objects};
@@ -262,7 +262,7 @@ impl Policies {
 }
 
 fn hash_of(policy: &Value) -> [u8; 32] {
-    Sha256::digest(policy["spec"].to_string()).into()
+    sha256(policy["spec"].to_string())
 }
 
 fn key_of(policy: &Value) -> (String, i64) {

@@ -10,12 +10,12 @@ use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{UserInfo, Value};
 use coracle_pki::{Claims, ObjectRef};
 use coracle_store::Store;
-use sha2::{Digest, Sha256};
 
 use super::last_used::UsageReporter;
 use super::{Identity, TokenNotices, load};
 use crate::cache::Cache;
 use crate::config::Config;
+use crate::identity::sha256;
 use crate::time;
 
 const CACHED_TOKENS_MAX: usize = 4096;
@@ -184,7 +184,7 @@ impl Accounts {
 
 /// Includes the generation of the keys, so that a token is verified again when one is withdrawn.
 fn cache_key(token: &str, generation: u64) -> [u8; 32] {
-    Sha256::new().chain_update(generation.to_be_bytes()).chain_update(token).finalize().into()
+    sha256([&generation.to_be_bytes(), token.as_bytes()].concat())
 }
 
 /// Returns the audit annotation for a token that has outlived its requested lifetime.

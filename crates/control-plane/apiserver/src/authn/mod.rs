@@ -27,13 +27,13 @@ use data_encoding::HEXLOWER;
 use futures::future::BoxFuture;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, header};
-use sha2::{Digest, Sha256};
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
 use crate::cache::Cache;
 use crate::config::access::{Anonymous, Authentication};
 use crate::config::{Config, StartError};
+use crate::identity::sha256;
 use crate::outgoing::Outgoing;
 use crate::request::RequestCtx;
 use crate::storage::Storage;
@@ -160,7 +160,7 @@ pub(crate) fn certificate_user(der: &[u8]) -> Result<Option<UserInfo>, String> {
     let groups: Vec<&str> = info.organizations.iter().map(String::as_str).collect();
     let mut user = UserInfo::authenticated(&info.common_name, &groups);
     uid.clone_into(&mut user.uid);
-    let hex = HEXLOWER.encode(&Sha256::digest(der));
+    let hex = HEXLOWER.encode(&sha256(der));
     user.extra.insert(CREDENTIAL_ID.to_owned(), vec![format!("X509SHA256={hex}")]);
     Ok(Some(user))
 }
@@ -397,7 +397,7 @@ impl Authenticator {
             url => url,
         };
         let issuer = active.issuers.iter().find(|issuer| issuer.url() == named)?;
-        let key: [u8; 32] = Sha256::digest(token.as_bytes()).into();
+        let key = sha256(token);
         if let Some(user) = active.recent.get(&key) {
             return Some(Ok(user));
         }

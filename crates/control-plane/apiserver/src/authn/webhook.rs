@@ -6,11 +6,11 @@ use std::time::Duration;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{UserInfo, Value};
 use coracle_json::json;
-use sha2::{Digest, Sha256};
 
 use super::Identity;
 use crate::cache::Cache;
 use crate::config::TokenWebhook;
+use crate::identity::sha256;
 use crate::outgoing::webhook_client::WebhookClient;
 
 const CACHED_MAX: usize = 8192;
@@ -36,13 +36,7 @@ impl Webhook {
         audiences: &[&str],
         api_audiences: &[&str],
     ) -> Result<Option<Identity>, String> {
-        let mut digest = Sha256::new();
-        digest.update(token.as_bytes());
-        for audience in audiences {
-            digest.update([0]);
-            digest.update(audience.as_bytes());
-        }
-        let key: [u8; 32] = digest.finalize().into();
+        let key = sha256([&[token], audiences].concat().join("\0"));
         if let Some(cached) = self.cache.get(&key) {
             return Ok(cached);
         }

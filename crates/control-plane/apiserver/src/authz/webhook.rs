@@ -7,11 +7,11 @@ use coracle_api_access::{Attributes, Requirement};
 use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
 use coracle_json::{Map, json};
-use sha2::{Digest, Sha256};
 
 use super::Verdict;
 use crate::cache::Cache;
 use crate::config::access::{OnFailure, WebhookMode};
+use crate::identity::sha256;
 use crate::outgoing::webhook_client::WebhookClient;
 
 /// Limits on the number of cached decisions and on the size of a cacheable request.
@@ -136,7 +136,7 @@ impl Webhook {
 }
 
 fn digest(spec: &Value) -> [u8; 32] {
-    Sha256::digest(spec.to_string()).into()
+    sha256(spec.to_string())
 }
 
 /// Builds a `SubjectAccessReviewSpec`. Empty fields are omitted on the wire, and included with `all` for CEL.

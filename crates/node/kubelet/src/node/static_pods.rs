@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use aws_lc_rs::digest::{self, SHA256};
 use coracle_api_access::admission::api_reference;
 use coracle_api_meta::{Gvk, yaml};
 use coracle_api_types::Object;
@@ -19,7 +20,6 @@ use data_encoding::HEXLOWER;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod, Toleration};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
-use sha2::{Digest, Sha256};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -233,11 +233,8 @@ fn check_references(pod: &Pod) -> Result<(), String> {
 }
 
 fn digest_of(text: &str, path: &Path, node_name: &str) -> String {
-    let mut hash = Sha256::new();
-    hash.update(node_name);
-    hash.update(path.as_os_str().as_encoded_bytes());
-    hash.update(text);
-    HEXLOWER.encode(&hash.finalize()[..16])
+    let input = [node_name.as_bytes(), path.as_os_str().as_encoded_bytes(), text.as_bytes()].concat();
+    HEXLOWER.encode(&digest::digest(&SHA256, &input).as_ref()[..16])
 }
 
 /// Gives the pod its name, UID, node and annotations.

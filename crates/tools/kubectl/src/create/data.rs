@@ -3,12 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use aws_lc_rs::digest::{SHA256, digest};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::{Args, Subcommand};
 use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_json::json;
-use sha2::{Digest as _, Sha256};
 
 use crate::fields::{named, set_some};
 
@@ -205,8 +205,8 @@ impl Name {
 
         // These digits spell no words.
         let digit = |value: u8| char::from(b"gh2k456789mbcdtf"[usize::from(value)]);
-        let digest = Sha256::digest(crate::output::compact(&hashed));
-        let suffix: String = digest[..5].iter().flat_map(|byte| [byte >> 4, byte & 15]).map(digit).collect();
+        let hash = digest(&SHA256, crate::output::compact(&hashed).as_ref());
+        let suffix: String = hash.as_ref()[..5].iter().flat_map(|byte| [byte >> 4, byte & 15]).map(digit).collect();
         object.set_meta("name", format!("{}-{suffix}", self.name));
         object
     }

@@ -12,7 +12,8 @@ mod expression;
 use coracle_api_meta::FieldError;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use sha2::{Digest as _, Sha256};
+
+use crate::identity::sha256;
 
 pub use abac::AbacPolicies;
 pub use admission::{Admission, AdmissionFiles, AdmissionFlags, admission_plugins};
@@ -44,7 +45,7 @@ impl From<FieldError> for AccessError {
 
 /// Returns the digest by which metrics name a file, a URL or a server.
 pub(crate) fn hash(bytes: &[u8]) -> String {
-    format!("sha256:{}", data_encoding::HEXLOWER.encode(&Sha256::digest(bytes)))
+    format!("sha256:{}", data_encoding::HEXLOWER.encode(&sha256(bytes)))
 }
 
 /// The `apiVersion` and `kind` of a configuration file.

@@ -4,6 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
+use aws_lc_rs::digest::{self, SHA256};
 use bytes::Bytes;
 use coracle_api_meta::{GroupVersion, Gvk, Status, Value};
 use coracle_api_schema::builtin_of;
@@ -14,11 +15,11 @@ use http::{HeaderValue, StatusCode, header};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use jiff::SignedDuration;
-use sha2::{Digest, Sha256};
 
 use crate::aggregation;
 use crate::cache::Cache;
 use crate::http::Ctx;
+use crate::identity::sha256;
 use crate::request::negotiate::{JSON, accept_text, media_types};
 use crate::request::{Reply, reply};
 use crate::storage::resources::{Resource, Resources};
@@ -271,11 +272,7 @@ fn merged(local: &Bytes, parts: &[Arc<Value>]) -> Swagger {
     let mut document = decompress(local);
     parts.iter().for_each(|part| aggregation::merge_swagger(&mut document, part));
     let json = document.to_string();
-    Swagger {
-        json: compress(json.as_bytes()),
-        protobuf: OnceLock::new(),
-        tag: etag_of(Sha256::digest(json.as_bytes()).as_slice()),
-    }
+    Swagger { json: compress(json.as_bytes()), protobuf: OnceLock::new(), tag: etag_of(&sha256(json.as_bytes())) }
 }
 
 pub(super) fn etag_of(digest: &[u8]) -> String {
@@ -299,12 +296,12 @@ fn render(
     kubernetes: coracle_api_meta::KubeVersion,
     versions: &[(GroupVersion, Vec<Arc<Resource>>)],
 ) -> (Bytes, String) {
-    let mut sink = Sink { packed: encoder(0), digest: Sha256::new() };
+    let mut sink = Sink { packed: encoder(0), digest: digest::Context::new(&SHA256) };
     let is_custom = |resource: &Arc<Resource>| resource.custom.is_some();
     let to_served = |resource: &Arc<Resource>, schemas: bool| served(resource, schemas);
     let result = openapi::write(document, builtin_of(kubernetes), versions, &is_custom, &to_served, &mut sink);
     let compressed = result.and_then(|()| sink.packed.finish()).expect("writing to memory does not fail");
-    (compressed.into(), etag_of(sink.digest.finalize().as_slice()))
+    (compressed.into(), etag_of(sink.digest.finish().as_ref()))
 }
 
 type Encoder = flate2::write::GzEncoder<Vec<u8>>;
@@ -316,7 +313,7 @@ fn encoder(capacity: usize) -> Encoder {
 /// Compresses and hashes what is written to it.
 struct Sink {
     packed: Encoder,
-    digest: Sha256,
+    digest: digest::Context,
 }
 
 impl std::io::Write for Sink {

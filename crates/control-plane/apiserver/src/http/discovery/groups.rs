@@ -8,12 +8,12 @@ use bytes::Bytes;
 use coracle_api_meta::{Gate, Status, Value};
 use coracle_json::json;
 use http::StatusCode;
-use sha2::{Digest, Sha256};
 
 use super::documents;
 use crate::aggregation::{self, Group, Source};
 use crate::http::Ctx;
 use crate::http::peer_proxy::{self, Extra};
+use crate::identity::sha256;
 use crate::request::negotiate::{Encoding, accept_text, media_types};
 use crate::request::{Reply, reply};
 use crate::storage::api_services::Services;
@@ -56,7 +56,7 @@ struct List {
 
 impl List {
     fn of(body: String) -> Arc<Self> {
-        let tag = documents::etag_of(&Sha256::digest(body.as_bytes()));
+        let tag = documents::etag_of(&sha256(body.as_bytes()));
         Arc::new(Self { body: body.into(), tag })
     }
 }
@@ -168,7 +168,7 @@ fn storage_version_hash(resource: &Resource) -> Option<String> {
         return None;
     }
     let stored = &resource.storage;
-    let digest = Sha256::digest(format!("{}/{}/{}", stored.group, stored.version, stored.kind));
+    let digest = sha256(format!("{}/{}/{}", stored.group, stored.version, stored.kind));
     Some(base64::engine::general_purpose::STANDARD.encode(digest.get(..8)?))
 }
 

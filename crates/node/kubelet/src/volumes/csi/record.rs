@@ -7,9 +7,9 @@ use std::io::ErrorKind;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+use aws_lc_rs::digest::{SHA256, digest};
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 
 use crate::error::IoContext;
 use crate::{Error, Result};
@@ -98,7 +98,7 @@ impl Record {
 }
 
 pub(super) fn sha256(text: &str) -> String {
-    HEXLOWER.encode(&Sha256::digest(text))
+    HEXLOWER.encode(digest(&SHA256, text.as_bytes()).as_ref())
 }
 
 pub(super) fn create_dir(dir: &Path) -> Result<()> {
