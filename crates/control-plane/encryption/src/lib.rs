@@ -110,7 +110,8 @@ impl Encryption {
     pub fn metrics(&self, server: &str) -> String {
         let mut families = kms::MetricFamilies::default();
         self.rules.load().plugins.iter().for_each(|plugin| plugin.render(&mut families, server));
-        families.envelope() + &self.reloads.text(server)
+        self.reloads.render(&mut families, server);
+        families.finish()
     }
 }
 

@@ -2,9 +2,17 @@
 
 use std::sync::{Mutex, PoisonError};
 
-use crate::kms::{MetricFamilies, hash, now_seconds};
+use crate::kms::{Family, MetricFamilies, hash, now_seconds};
 
-const SUBSYSTEM: &str = "apiserver_encryption_config_controller";
+const RELOADS: Family =
+    ["apiserver_encryption_config_controller_automatic_reloads_total", "counter", "Reloads by result."];
+const LAST_RELOAD: Family = [
+    "apiserver_encryption_config_controller_automatic_reload_last_timestamp_seconds",
+    "gauge",
+    "When the last reload with a result was.",
+];
+const ACTIVE: Family =
+    ["apiserver_encryption_config_controller_last_config_info", "gauge", "The configuration in use."];
 
 #[derive(Default)]
 struct Inner {
@@ -31,20 +39,18 @@ impl ReloadMetrics {
         *entry = (entry.0 + 1, now_seconds());
     }
 
-    pub(crate) fn text(&self, server: &str) -> String {
+    pub(crate) fn render(&self, out: &mut MetricFamilies, server: &str) {
         let inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut families = MetricFamilies::default();
         let server = format!("apiserver_id_hash=\"{server}\"");
         for (status, (count, at)) in [("success", inner.success), ("failure", inner.failure)] {
             if count > 0 {
-                let labels = format!("{{{server},status=\"{status}\"}}");
-                families.add("counter", "automatic_reloads_total", format!("{labels} {count}"));
-                families.add("gauge", "automatic_reload_last_timestamp_seconds", format!("{labels} {at}"));
+                let labels = format!("{server},status=\"{status}\"");
+                out.add(RELOADS, &labels, count);
+                out.add(LAST_RELOAD, &labels, at);
             }
         }
         if let Some(hash) = &inner.hash {
-            families.add("gauge", "last_config_info", format!("{{{server},hash=\"{hash}\"}} 1"));
+            out.add(ACTIVE, &format!("{server},hash=\"{hash}\""), 1);
         }
-        families.text(SUBSYSTEM)
     }
 }

@@ -1,18 +1,33 @@
 //! KMS plugin metrics, under upstream's names. Source: `.../encrypt/envelope/metrics/metrics.go`.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
+use std::fmt::Display;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use aws_lc_rs::digest::{SHA256, digest};
+use coracle_monitor::metrics::exponential_buckets;
+use coracle_monitor::text::{Histogram, Text, label};
 use data_encoding::HEXLOWER;
 
-const SUBSYSTEM: &str = "apiserver_envelope_encryption";
 /// Maximum number of key IDs with their own series.
 const KEYS_MAX: usize = 100;
-const FIRST_BOUND_SECONDS: f64 = 0.0001;
-const BOUNDS: usize = 20;
+const CALL_SECONDS: [f64; 20] = exponential_buckets(0.0001, 2.0);
+
+const USES: Family =
+    ["apiserver_envelope_encryption_key_id_hash_total", "counter", "Values read or written with a key."];
+const LAST_USE: Family =
+    ["apiserver_envelope_encryption_key_id_hash_last_timestamp_seconds", "gauge", "When a key was last used."];
+const LAST_STATUS: Family = [
+    "apiserver_envelope_encryption_key_id_hash_status_last_timestamp_seconds",
+    "gauge",
+    "When a plugin last reported a key.",
+];
+const INVALID: Family =
+    ["apiserver_envelope_encryption_invalid_key_id_from_status_total", "counter", "Invalid key IDs from a plugin."];
+const DEKS: Family = ["apiserver_envelope_encryption_dek_source_cache_size", "gauge", "Cached data encryption keys."];
+const CALLS: Family =
+    ["apiserver_envelope_encryption_kms_operations_latency_seconds", "histogram", "Duration of calls to a plugin."];
 
 /// Returns `sha256:<digest>`, the form in which key IDs are exposed.
 pub(crate) fn hash(text: &str) -> String {
@@ -34,43 +49,36 @@ impl Direction {
     }
 }
 
+/// The name, kind and help of a metric family.
+pub(crate) type Family = [&'static str; 3];
+
 /// Samples grouped by metric family, so that those of all providers are rendered together.
 #[derive(Default)]
-pub(crate) struct MetricFamilies(BTreeMap<(&'static str, &'static str), Vec<String>>);
+pub(crate) struct MetricFamilies(BTreeMap<Family, Text>);
 
 impl MetricFamilies {
-    pub(crate) fn add(&mut self, kind: &'static str, name: &'static str, line: String) {
-        self.0.entry((name, kind)).or_default().push(line);
+    pub(crate) fn add(&mut self, family: Family, labels: &str, value: impl Display) {
+        self.text(family).sample(family[0], labels, value);
     }
 
-    /// Renders the text exposition format, prefixing each name with `subsystem`.
-    pub(crate) fn text(&self, subsystem: &str) -> String {
-        let mut out = String::new();
-        for ((name, kind), lines) in &self.0 {
-            let _ = writeln!(out, "# TYPE {subsystem}_{name} {kind}");
-            lines.iter().for_each(|line| {
-                let _ = writeln!(out, "{subsystem}_{name}{line}");
-            });
-        }
-        out
+    pub(crate) fn finish(self) -> String {
+        self.0.into_values().map(Text::finish).collect()
     }
 
-    pub(crate) fn envelope(&self) -> String {
-        self.text(SUBSYSTEM)
+    fn text(&mut self, family: Family) -> &mut Text {
+        self.0.entry(family).or_insert_with_key(|[name, kind, help]| {
+            let mut text = Text::default();
+            text.family(name, kind, help);
+            text
+        })
     }
-}
-
-#[derive(Default)]
-struct Calls {
-    buckets: [u64; BOUNDS + 1],
-    seconds: f64,
 }
 
 #[derive(Default)]
 struct Inner {
     used: BTreeMap<(Direction, String), (u64, f64)>,
     reported: BTreeMap<String, f64>,
-    calls: BTreeMap<(&'static str, &'static str), Calls>,
+    calls: BTreeMap<(&'static str, &'static str), Histogram>,
     invalid: BTreeMap<&'static str, u64>,
 }
 
@@ -106,13 +114,7 @@ impl Metrics {
     }
 
     pub(super) fn called(&self, method: &'static str, code: &'static str, elapsed: Duration) {
-        let mut inner = self.inner();
-        let entry = inner.calls.entry((method, code)).or_default();
-        let bound = (0..BOUNDS).find(|at| elapsed.as_secs_f64() <= bound(*at)).unwrap_or(BOUNDS);
-        if let Some(count) = entry.buckets.get_mut(bound) {
-            *count += 1;
-        }
-        entry.seconds += elapsed.as_secs_f64();
+        self.inner().calls.entry((method, code)).or_insert_with(|| Histogram::new(&CALL_SECONDS)).took(elapsed);
     }
 
     pub(super) fn invalid(&self, code: &'static str) {
@@ -121,38 +123,25 @@ impl Metrics {
 
     pub(super) fn render(&self, out: &mut MetricFamilies, server: &str, provider: &str, deks: usize) {
         let inner = self.inner();
-        let provider = format!("provider_name=\"{}\"", provider.replace('\\', "\\\\").replace('"', "\\\""));
+        let provider = format!("provider_name=\"{}\"", label(provider));
         let server = format!("apiserver_id_hash=\"{server}\"");
         for ((direction, key), (count, at)) in &inner.used {
             let direction = direction.name();
-            let labels = format!("{{{server},transformation_type=\"{direction}\",{provider},key_id_hash=\"{key}\"}}");
-            out.add("counter", "key_id_hash_total", format!("{labels} {count}"));
-            out.add("gauge", "key_id_hash_last_timestamp_seconds", format!("{labels} {at}"));
+            let labels = format!("{server},transformation_type=\"{direction}\",{provider},key_id_hash=\"{key}\"");
+            out.add(USES, &labels, count);
+            out.add(LAST_USE, &labels, at);
         }
         for (key, at) in &inner.reported {
-            let line = format!("{{{server},{provider},key_id_hash=\"{key}\"}} {at}");
-            out.add("gauge", "key_id_hash_status_last_timestamp_seconds", line);
+            out.add(LAST_STATUS, &format!("{server},{provider},key_id_hash=\"{key}\""), at);
         }
         for (code, count) in &inner.invalid {
-            out.add("counter", "invalid_key_id_from_status_total", format!("{{{provider},error=\"{code}\"}} {count}"));
+            out.add(INVALID, &format!("{provider},error=\"{code}\""), count);
         }
-        out.add("gauge", "dek_source_cache_size", format!("{{{provider}}} {deks}"));
+        out.add(DEKS, &provider, deks);
         for ((method, code), calls) in &inner.calls {
             let labels =
                 format!("{provider},method_name=\"/v2.KeyManagementService/{method}\",grpc_status_code=\"{code}\"");
-            let mut cumulative = 0;
-            let name = "kms_operations_latency_seconds";
-            for (at, count) in calls.buckets.iter().enumerate() {
-                cumulative += count;
-                let bound = if at == BOUNDS { "+Inf".to_owned() } else { bound(at).to_string() };
-                out.add("histogram", name, format!("_bucket{{{labels},le=\"{bound}\"}} {cumulative}"));
-            }
-            out.add("histogram", name, format!("_sum{{{labels}}} {}", calls.seconds));
-            out.add("histogram", name, format!("_count{{{labels}}} {cumulative}"));
+            out.text(CALLS).histogram(CALLS[0], &labels, calls);
         }
     }
-}
-
-fn bound(at: usize) -> f64 {
-    (0..at).fold(FIRST_BOUND_SECONDS, |bound, _| bound * 2.0)
 }

@@ -28,7 +28,7 @@ use seed::{Dek, SEED_BYTES};
 
 use crate::KeyIds;
 use crate::config::Kms as KmsConfig;
-pub(crate) use metrics::{MetricFamilies, hash, now_seconds};
+pub(crate) use metrics::{Family, MetricFamilies, hash, now_seconds};
 
 const PREFIX: &str = "k8s:enc:kms:v2:";
 /// Source: `kmsv2PluginHealthzPositiveInterval` and related constants.

@@ -212,6 +212,7 @@ async fn encrypts_with_kms_plugin() {
     let metrics = seal.metrics("a");
     for expected in [
         "apiserver_envelope_encryption_key_id_hash_total{apiserver_id_hash=\"a\",transformation_type=\"from_storage\",provider_name=\"vault\",key_id_hash=\"sha256:",
+        "# HELP apiserver_envelope_encryption_dek_source_cache_size ",
         "apiserver_envelope_encryption_dek_source_cache_size{provider_name=\"vault\"} 3",
         "method_name=\"/v2.KeyManagementService/Decrypt\",grpc_status_code=\"OK\"} 2",
     ] {
