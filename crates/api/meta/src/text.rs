@@ -1,5 +1,9 @@
 //! Decodes text files as users' editors and shells save them.
 
+use std::borrow::Cow;
+
+use encoding_rs::UTF_8;
+
 /// A file that is not text in a supported encoding.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
@@ -16,24 +20,20 @@ pub enum DecodeError {
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark, and drops the mark. Source: `cli-runtime/pkg/resource/visitor.go`.
 pub fn decode(bytes: Vec<u8>) -> Result<String, DecodeError> {
-    match bytes.as_slice() {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] => utf8(rest.to_vec()),
-        _ => utf8(bytes),
+    match UTF_8.decode(&bytes) {
+        (text, _, false) => Ok(text.into_owned()),
+        (_, encoding, true) if encoding != UTF_8 => Err(DecodeError::Utf16),
+        _ => {
+            let valid = bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+            Err(DecodeError::Utf8 { line: valid.split('\n').count() })
+        }
     }
 }
 
-fn utf8(bytes: Vec<u8>) -> Result<String, DecodeError> {
-    String::from_utf8(bytes).map_err(|error| {
-        let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-        DecodeError::Utf8 { line: valid.split(|byte| *byte == b'\n').count() }
-    })
-}
-
-fn utf16(bytes: &[u8], code_unit: fn([u8; 2]) -> u16) -> Result<String, DecodeError> {
-    let (pairs, []) = bytes.as_chunks::<2>() else { return Err(DecodeError::Utf16) };
-    char::decode_utf16(pairs.iter().copied().map(code_unit)).collect::<Result<_, _>>().map_err(|_| DecodeError::Utf16)
+/// Like [`decode`], but invalid bytes become U+FFFD. It is for files whose comments may be in any encoding.
+#[must_use]
+pub fn decode_lossy(bytes: &[u8]) -> Cow<'_, str> {
+    UTF_8.decode(bytes).0
 }
 
 #[cfg(test)]
@@ -46,6 +46,7 @@ mod tests {
         let marked = format!("\u{feff}{text}");
         let utf16 = |bytes: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
         for bytes in [text.into(), marked.clone().into(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
+            assert_eq!(decode_lossy(&bytes), text);
             assert_eq!(decode(bytes).as_deref(), Ok(text));
         }
     }

@@ -10,7 +10,7 @@ mod write;
 
 use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
-use std::str::{FromStr, Utf8Error};
+use std::str::FromStr;
 
 use base64::Engine;
 use granit_parser::{ErrorKind, Event, Marker, Parser, ScalarStyle, ScanError, Span, StrInput, Tag};
@@ -58,34 +58,6 @@ pub struct Document {
     pub duplicates: Vec<String>,
     /// The top-level keys and their lines. Only [`first_verbatim`] records them.
     pub key_lines: Vec<(String, usize)>,
-}
-
-/// Decodes UTF-8, or UTF-16 with a byte order mark.
-pub fn text(bytes: &[u8]) -> Result<Cow<'_, str>, Error> {
-    let (units, number): (&[u8], fn([u8; 2]) -> u16) = match bytes {
-        [0xff, 0xfe, units @ ..] => (units, u16::from_le_bytes),
-        [0xfe, 0xff, units @ ..] => (units, u16::from_be_bytes),
-        _ => {
-            let text = std::str::from_utf8(bytes).map_err(|error| Error::syntax(utf8_error_message(bytes, error)))?;
-            return Ok(Cow::Borrowed(text));
-        }
-    };
-    let (units, rest) = units.as_chunks::<2>();
-    let text: Result<String, _> = char::decode_utf16(units.iter().map(|unit| number(*unit))).collect();
-    match text {
-        Ok(text) if rest.is_empty() => Ok(Cow::Owned(text)),
-        Ok(_) => Err(Error::syntax("incomplete UTF-16 character")),
-        Err(error) if error.unpaired_surrogate() < 0xdc00 => Err(Error::syntax("expected low surrogate area")),
-        Err(_) => Err(Error::syntax("unexpected low surrogate area")),
-    }
-}
-
-fn utf8_error_message(bytes: &[u8], error: Utf8Error) -> &'static str {
-    match (bytes.get(error.valid_up_to()).copied(), error.error_len()) {
-        (Some(0x80..=0xbf | 0xf8..), _) => "invalid leading UTF-8 octet",
-        (_, None) => "incomplete UTF-8 octet sequence",
-        _ => "invalid trailing UTF-8 octet",
-    }
 }
 
 /// Parses the first document, which may have at most 400,000 values, and ignores the rest of the text.
@@ -179,7 +151,7 @@ fn parser(text: &str) -> Parser<'_, StrInput<'_>> {
 
 impl<'t> Reader<'t> {
     fn new(text: &'t str, values_max: usize) -> Result<Self, Error> {
-        if text.trim_start_matches('\u{feff}').contains(is_control) {
+        if text.contains(is_control) {
             return Err(Error::syntax("control characters are not allowed"));
         }
         Ok(Self { is_lenient: false, ..Self::lenient(text, values_max) })
@@ -914,26 +886,5 @@ e: 1
             assert_eq!(value(text), json!({"a": read}), "{text:?}");
         }
         assert_eq!(all("a: |\n  b").expect("valid"), [json!({"a": "b\n"})]);
-    }
-
-    #[test]
-    fn decodes_utf_8_and_utf_16() {
-        let units: Vec<u16> = "\u{feff}a: é😀".encode_utf16().collect();
-        let little: Vec<u8> = units.iter().flat_map(|unit| unit.to_le_bytes()).collect();
-        let big: Vec<u8> = units.iter().flat_map(|unit| unit.to_be_bytes()).collect();
-        for bytes in [little.as_slice(), big.as_slice(), "a: é😀".as_bytes()] {
-            assert_eq!(text(bytes).expect("valid"), "a: é😀");
-        }
-        let invalid: [(&[u8], &str); 6] = [
-            (b"\xff\xfea", "yaml: incomplete UTF-16 character"),
-            (b"\xfe\xff\xdc\x00", "yaml: unexpected low surrogate area"),
-            (b"\xfe\xff\xd8\x00\x00a", "yaml: expected low surrogate area"),
-            (b"a\x80", "yaml: invalid leading UTF-8 octet"),
-            (b"a\xe9 b", "yaml: invalid trailing UTF-8 octet"),
-            (b"a\xe9", "yaml: incomplete UTF-8 octet sequence"),
-        ];
-        for (bytes, error) in invalid {
-            assert_eq!(text(bytes).expect_err("invalid").0, error);
-        }
     }
 }

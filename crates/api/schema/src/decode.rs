@@ -138,8 +138,9 @@ pub fn decode_yaml(
     if bytes.len() > limits.body_bytes_max {
         return Err(DecodeError::TooLarge { size: bytes.len(), max: limits.body_bytes_max });
     }
-    let document =
-        yaml::text(bytes).and_then(|text| yaml::first(&text)).map_err(|error| DecodeError::Yaml(error.into()))?;
+    let text = coracle_api_meta::text::decode(bytes.to_vec())
+        .map_err(|_| DecodeError::Yaml(format!("yaml: {}", encoding_error(bytes))))?;
+    let document = yaml::first(&text).map_err(|error| DecodeError::Yaml(error.into()))?;
     let mut decoded = decode_value(&document.value, limits, schemas, ty)?;
     // Upstream converts YAML to JSON first, which sorts the keys.
     decoded.strict_errors.sort();
@@ -147,6 +148,17 @@ pub fn decode_yaml(
         decoded.strict_errors.insert(0, format!("yaml: unmarshal errors:\n  {}", document.duplicates.join("\n  ")));
     }
     Ok(decoded)
+}
+
+/// Says why a body is not text, in the words of Go's YAML parser.
+fn encoding_error(bytes: &[u8]) -> &'static str {
+    let invalid = std::str::from_utf8(bytes).err().map(|error| (&bytes[error.valid_up_to()..], error.error_len()));
+    match invalid {
+        _ if matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) => "incomplete UTF-16 character",
+        Some(([0x80..=0xbf | 0xf8..=0xff, ..], _)) => "invalid leading UTF-8 octet",
+        Some((_, None)) => "incomplete UTF-8 octet sequence",
+        _ => "invalid trailing UTF-8 octet",
+    }
 }
 
 /// Like [`decode_json`], for a tree such as the result of a patch.

@@ -55,5 +55,5 @@ fn read_text(path: &Path) -> Result<String, String> {
     if read.map_err(|error| error.to_string())? as u64 > SPEC_BYTES_MAX {
         return Err(format!("larger than {SPEC_BYTES_MAX} bytes"));
     }
-    Ok(yaml::text(&bytes)?.to_string())
+    coracle_api_meta::text::decode(bytes).map_err(|error| error.to_string())
 }

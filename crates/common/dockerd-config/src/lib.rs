@@ -42,18 +42,20 @@ impl DaemonConfig {
 
     /// Reads the file at `path`. Returns `None` if it does not exist. Blocks.
     pub fn read(path: &Path) -> Result<Option<Self>, Error> {
-        let mut text = String::new();
-        match std::fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_string(&mut text)) {
-            Ok(_) => Self::parse(path, &text).map(Some),
+        let mut bytes = Vec::new();
+        match std::fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes)) {
+            Ok(_) => Self::parse(path, bytes).map(Some),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(Error { path: path.to_owned(), reason: error.to_string() }),
         }
     }
 
-    /// Parses the text of the file at `path`. Like dockerd, it accepts an empty file and a byte order mark.
-    pub fn parse(path: &Path, text: &str) -> Result<Self, Error> {
+    /// Parses the content of the file at `path`. Like dockerd, it accepts an empty file and a byte order mark.
+    pub fn parse(path: &Path, bytes: Vec<u8>) -> Result<Self, Error> {
         let path = path.to_owned();
-        let text = text.trim_start_matches('\u{feff}').trim();
+        let text = coracle_api_meta::text::decode(bytes)
+            .map_err(|error| Error { path: path.clone(), reason: error.to_string() })?;
+        let text = text.trim();
         match coracle_json::from_slice::<Value>(if text.is_empty() { "{}" } else { text }.as_bytes()) {
             Ok(settings) if settings.is_object() => Ok(Self { path, settings }),
             Ok(_) => Err(Error { path, reason: "expected a JSON object".to_owned() }),
@@ -96,7 +98,7 @@ mod tests {
     use super::*;
 
     fn parse(text: &str) -> Result<DaemonConfig, Error> {
-        DaemonConfig::parse(Path::new("daemon.json"), text)
+        DaemonConfig::parse(Path::new("daemon.json"), text.into())
     }
 
     #[test]

@@ -104,8 +104,9 @@ mod tests {
     #[test]
     fn names_the_protections_that_are_missing() {
         let keys = |text: &str| {
-            let warnings =
-                DaemonConfig::parse("daemon.json".as_ref(), text).unwrap().warnings(&|key| key == "selinux-enabled");
+            let warnings = DaemonConfig::parse("daemon.json".as_ref(), text.into())
+                .unwrap()
+                .warnings(&|key| key == "selinux-enabled");
             Vec::from_iter(warnings.iter().filter_map(|warning| warning.split('"').nth(1))).join(" ")
         };
         assert_eq!(keys(r#"{"ip": "127.0.0.1", "ICC": false, "userns-remap": "default"}"#), "ip icc userns-remap");

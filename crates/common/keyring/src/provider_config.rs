@@ -147,9 +147,8 @@ fn config_files(path: &Path) -> std::io::Result<Vec<PathBuf>> {
 
 fn parse_file(path: &Path) -> Result<Vec<ProviderConfig>> {
     let bytes = std::fs::read(path).map_err(|error| Error::Config(error.to_string()))?;
-    let document = yaml::text(&bytes)
-        .and_then(|text| yaml::first(&yaml::without_empty_documents(&text)))
-        .map_err(|error| Error::Config(error.into()))?;
+    let text = coracle_api_meta::text::decode(bytes).map_err(|error| Error::Config(error.to_string()))?;
+    let document = yaml::first(&yaml::without_empty_documents(&text)).map_err(|error| Error::Config(error.into()))?;
     let file: ConfigFile =
         coracle_json::from_value(document.value).map_err(|error| Error::Config(error.to_string()))?;
     if file.kind != "CredentialProviderConfig" || !is_version_of(CONFIG_GROUP, &file.api_version) {

@@ -29,16 +29,16 @@ pub(crate) fn key_pair(pem: &str) -> Result<rcgen::KeyPair> {
     Ok(rcgen::KeyPair::try_from(private_key_block(pem.as_bytes())?)?)
 }
 
-struct Block {
-    label: String,
+pub(crate) struct Block {
+    pub label: String,
     /// It has the `Proc-Type` header of RFC 1421.
     is_encrypted: bool,
-    der: Vec<u8>,
+    pub der: Vec<u8>,
 }
 
-fn blocks(pem: &[u8]) -> Vec<Block> {
+pub(crate) fn blocks(pem: &[u8]) -> Vec<Block> {
     // The text between blocks may be in any encoding.
-    let text = coracle_api_meta::text::decode(pem.to_vec()).unwrap_or_else(|_| String::from_utf8_lossy(pem).into());
+    let text = coracle_api_meta::text::decode_lossy(pem);
     let mut found = Vec::new();
     let mut label = None;
     let mut base64 = String::new();

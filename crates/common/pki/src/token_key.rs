@@ -12,11 +12,12 @@ use aws_lc_rs::signature::{
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use coracle_json::{Value, json};
-use x509_parser::pem::Pem;
+use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer as _;
 use x509_parser::public_key::{PublicKey, RSAPublicKey};
 use x509_parser::x509::SubjectPublicKeyInfo;
 
+use crate::pem::Block;
 use crate::{Error, Result};
 
 /// Maximum number of keys read from one file.
@@ -47,10 +48,8 @@ fn unpadded(number: &[u8]) -> &[u8] {
     number.get(from..).unwrap_or_default()
 }
 
-fn blocks(pem: &str) -> impl Iterator<Item = Pem> + '_ {
-    Pem::iter_from_buffer(pem.trim_start_matches('\u{feff}').as_bytes())
-        .take(KEYS_MAX)
-        .filter_map(std::result::Result::ok)
+fn blocks(pem: &str) -> impl Iterator<Item = Block> {
+    crate::pem::blocks(pem.as_bytes()).into_iter().take(KEYS_MAX)
 }
 
 impl Signer {
@@ -60,8 +59,8 @@ impl Signer {
         found.ok_or_else(|| Error::Key("data does not contain a valid RSA or ECDSA private key".to_owned()))
     }
 
-    fn from_block(block: &Pem) -> Option<Self> {
-        let der = &block.contents;
+    fn from_block(block: &Block) -> Option<Self> {
+        let der = &block.der;
         if !matches!(block.label.as_str(), "PRIVATE KEY" | "EC PRIVATE KEY" | "RSA PRIVATE KEY") {
             return None;
         }
@@ -114,16 +113,16 @@ impl VerificationKey {
         Ok(found)
     }
 
-    fn from_block(block: &Pem) -> Option<Self> {
+    fn from_block(block: &Block) -> Option<Self> {
         match block.label.as_str() {
-            "PUBLIC KEY" => Self::from_spki(&block.contents),
+            "PUBLIC KEY" => Self::from_spki(&block.der),
             "RSA PUBLIC KEY" => {
-                let (_, key) = RSAPublicKey::from_der(&block.contents).ok()?;
+                let (_, key) = RSAPublicKey::from_der(&block.der).ok()?;
                 let components = PublicKeyComponents { n: unpadded(key.modulus), e: unpadded(key.exponent) };
                 let info: PublicKeyX509Der<'static> = components.as_der().ok()?;
                 Self::from_spki(info.as_ref())
             }
-            "CERTIFICATE" => Self::from_spki(block.parse_x509().ok()?.public_key().raw),
+            "CERTIFICATE" => Self::from_spki(X509Certificate::from_der(&block.der).ok()?.1.public_key().raw),
             _ => Signer::from_block(block)?.public().ok(),
         }
     }

@@ -363,7 +363,8 @@ pub(crate) fn load(path: &Path) -> Result<Option<Kubeconfig>> {
         return Ok(None);
     }
     let name = path.display().to_string();
-    if coracle_api_meta::yaml::text(&bytes).is_ok_and(|text| coracle_api_meta::yaml::documents(&text).nth(1).is_some())
+    if coracle_api_meta::text::decode(bytes.clone())
+        .is_ok_and(|text| coracle_api_meta::yaml::documents(&text).nth(1).is_some())
     {
         let reason =
             "it has several documents, and a change would keep only the first: move the others to another file";

@@ -22,7 +22,7 @@ impl Preferences {
     /// Reads `$KUBERC`, or else `~/.kube/kuberc` if it exists.
     pub fn load() -> Result<Self> {
         let Some(path) = path() else { return Ok(Self::default()) };
-        let read = || Self::parse(&yaml::text(&std::fs::read(&path)?)?);
+        let read = || Self::parse(&coracle_api_meta::text::decode(std::fs::read(&path)?)?);
         read().with_context(|| format!("kuberc {}", path.display()))
     }
 

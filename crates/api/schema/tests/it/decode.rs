@@ -221,6 +221,14 @@ fn decodes_yaml_like_json() {
     let text: Vec<u8> = "\u{feff}a: é".encode_utf16().flat_map(u16::to_le_bytes).collect();
     let decoded = decode_yaml(&text, Limits::default(), builtin(), None).expect("decodes");
     expect![[r#"{"a":"é"}"#]].assert_eq(&decoded.value.to_string());
+    for (bytes, error) in [
+        (&b"\xff\xfea"[..], "yaml: incomplete UTF-16 character"),
+        (b"a\x80", "yaml: invalid leading UTF-8 octet"),
+        (b"a\xe9 b", "yaml: invalid trailing UTF-8 octet"),
+        (b"a\xe9", "yaml: incomplete UTF-8 octet sequence"),
+    ] {
+        assert_eq!(decode_yaml(bytes, Limits::default(), builtin(), None).expect_err("not text").to_string(), error);
+    }
 }
 
 #[test]

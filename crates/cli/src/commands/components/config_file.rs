@@ -54,7 +54,8 @@ impl ConfigFile {
         if read.map_err(|error| error.to_string())? as u64 > FILE_BYTES_MAX {
             return Err(format!("larger than {FILE_BYTES_MAX} bytes"));
         }
-        let document = yaml::first(&yaml::without_empty_documents(&yaml::text(&bytes)?))?;
+        let text = coracle_api_meta::text::decode(bytes).map_err(|error| error.to_string())?;
+        let document = yaml::first(&yaml::without_empty_documents(&text))?;
         if let Some(duplicate) = document.duplicates.first() {
             return Err(duplicate.clone());
         }

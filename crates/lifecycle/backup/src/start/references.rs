@@ -22,7 +22,8 @@ const KEYS: [&str; 14] = [
 
 /// Passes each path in a file to `replacement`. Returns the new text, or `None` if no path was replaced.
 pub(super) fn replace(content: &[u8], replacement: &mut dyn FnMut(&str) -> Option<String>) -> Option<String> {
-    let mut document = yaml::first(&yaml::without_empty_documents(&yaml::text(content).ok()?)).ok()?.value;
+    let text = coracle_api_meta::text::decode(content.to_vec()).ok()?;
+    let mut document = yaml::first(&yaml::without_empty_documents(&text)).ok()?.value;
     // In other files, `path` is that of a URL.
     let has_paths = document.kind() == "AdmissionConfiguration";
     let is_path = |key: &str| KEYS.iter().any(|known| known.eq_ignore_ascii_case(key)) || (has_paths && key == "path");

@@ -196,7 +196,7 @@ fn read_file(path: &Path, node_name: &str) -> Result<Manifest, String> {
         return Err(format!("the file has more than {FILE_BYTES_MAX} bytes"));
     }
     let bytes = std::fs::read(path).map_err(|error| error.to_string())?;
-    let text = yaml::text(&bytes)?;
+    let text = coracle_api_meta::text::decode(bytes.clone()).map_err(|error| error.to_string())?;
     let value = yaml::first(&yaml::without_empty_documents(&text))?.value;
     let pod = Pod::from_value(&value).map_err(|error| error.to_string())?;
     if pod.name().is_empty() || pod.spec.is_none() {
@@ -218,7 +218,9 @@ fn read_file(path: &Path, node_name: &str) -> Result<Manifest, String> {
     }
 
     let pod = Pod::from_value(&value).map_err(|error| error.to_string())?;
-    Ok(Manifest { pod: Arc::new(pod), digest, text_digest: digest_of(&text, path, node_name) })
+    // Earlier releases hashed a UTF-8 file with its byte order mark.
+    let text_digest = digest_of(str::from_utf8(&bytes).unwrap_or(&text), path, node_name);
+    Ok(Manifest { pod: Arc::new(pod), digest, text_digest })
 }
 
 /// Rejects a pod that could not run without the API server.

@@ -72,7 +72,8 @@ pub fn machine(data: &[u8]) -> [bool; 6] {
         coracle_runtime::internals::is_valid_seccomp_profile(json.as_bytes()),
         coracle_runtime::internals::is_valid_cdi_spec(document),
         coracle_image::internals::is_valid_hosts_file(&text),
-        DaemonConfig::parse(Path::new("daemon.json"), &text).is_ok_and(|config| !config.registry_mirrors().is_empty()),
+        DaemonConfig::parse(Path::new("daemon.json"), data.to_vec())
+            .is_ok_and(|config| !config.registry_mirrors().is_empty()),
         coracle_kubectl::internals::kuberc_allows_plugin(&text),
         coracle_kubectl::internals::is_valid_manifest(data),
     ]

@@ -42,7 +42,8 @@ pub(super) fn parse(files: &[File], kinds: &[&str], version: KubeVersion) -> Res
     let mut objects = Vec::new();
     let mut names = HashSet::new();
     for (path, content) in files {
-        let documents = yaml::text(content).and_then(|text| yaml::all(&text)).map_err(|error| failure(path, &error))?;
+        let text = coracle_api_meta::text::decode(content.to_vec()).map_err(|error| failure(path, &error))?;
+        let documents = yaml::all(&text).map_err(|error| failure(path, &error))?;
         for document in documents.into_iter().filter(|document| !document.is_null()).flat_map(without_list) {
             let object = decode(&document, kinds, version).map_err(|error| failure(path, &error))?;
             if !names.insert((object.kind().to_owned(), object.name().to_owned())) {

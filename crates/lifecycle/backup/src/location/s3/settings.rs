@@ -110,7 +110,7 @@ fn credentials(id: String, secret: String, token: Option<String>) -> Credentials
 fn parse_credentials(text: &str, profile: &str) -> Option<Credentials> {
     let mut is_wanted = profile == "default";
     let mut values = BTreeMap::new();
-    for line in text.trim_start_matches('\u{feff}').lines().map(str::trim) {
+    for line in text.lines().map(str::trim) {
         match line.split_once('=') {
             _ if line.starts_with('[') => is_wanted = line.trim_matches(['[', ']']).trim() == profile,
             Some((name, value)) if is_wanted => _ = values.insert(name.trim().to_ascii_lowercase(), value.trim()),
