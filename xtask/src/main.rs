@@ -8,6 +8,7 @@ mod code_size;
 mod dist;
 mod gate;
 mod gen_schema;
+mod judge;
 mod manual;
 mod markdown;
 mod module_order;
@@ -62,6 +63,8 @@ enum Task {
         #[arg(long, default_value = "crates/api/schema/data/builtin.txt")]
         out: PathBuf,
     },
+    /// Runs a test that generates its cases from seeds. Without a name, lists these tests.
+    Judge(judge::Options),
     /// Builds the manual as a site with search, in target/manual/site. Needs mdbook.
     Manual,
     /// Runs the node tests of Kubernetes' `e2e.test` on an emulated worker with cgroup v2, in parts. Needs root and kubectl.
@@ -82,6 +85,7 @@ fn main() -> anyhow::Result<()> {
         Task::Dist(options) => dist::run(&options),
         Task::Gate(options) => gate::run(&options),
         Task::GenSchema { inputs, against, out } => gen_schema::run(&inputs, against.as_deref(), &out),
+        Task::Judge(options) => judge::run(&options),
         Task::Manual => manual::build(&dist::workspace()),
         Task::NodeTests(options) => suites::worker::run(&options),
         Task::PublishResult(options) => suites::publish::run(&options),

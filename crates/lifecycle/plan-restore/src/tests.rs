@@ -1,7 +1,7 @@
 //! Generates clusters and changes since their backup, and checks each kind of plan against the four rules.
 //!
 //! It uses none of the planner's notions: the generator knows which application each volume belongs to, and what that
-//! application's controller would delete. `CORACLE_SEEDS=17..18` replays a seed, and a wider range searches for more.
+//! application's controller would delete. `cargo xtask judge restore-plans 17` replays a seed, and a range searches for more.
 
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
@@ -89,7 +89,7 @@ fn for_each_world(check: impl Fn(&World)) {
     let first = std::env::var("CORACLE_TEST_SEED").map_or(0, |seed| number(&seed));
     let chosen = std::env::var("CORACLE_SEEDS").unwrap_or_default();
     for seed in chosen.split_once("..").map_or(first..first + SEED_COUNT, |(first, end)| number(first)..number(end)) {
-        println!("replay it with CORACLE_SEEDS={seed}..{}", seed + 1);
+        println!("replay it with `cargo xtask judge restore-plans {seed}`");
         check(&World::generate(seed));
     }
 }

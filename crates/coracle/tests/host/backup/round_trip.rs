@@ -1,6 +1,6 @@
 //! The judge of restores, `round_trip/judge.py`, on a control plane and a worker.
 //!
-//! `CORACLE_SEEDS=17..18` replays a story, and a wider range searches for more.
+//! `cargo xtask judge restores 17` replays a story, and a range searches for more.
 
 use std::time::Duration;
 
@@ -30,7 +30,8 @@ fn run(seed: u64, forms: &[&str]) -> Result<()> {
     let lab = Lab::new()?;
     let mut hosts = [Host::new(&lab, "first")?, Host::new(&lab, "worker")?];
     let result = judge(&mut hosts, seed, forms);
-    host::with_logs(result, &hosts).with_context(|| format!("replay it with CORACLE_SEEDS={seed}..{}", seed + 1))
+    let name = if forms.is_empty() { "restores" } else { "rollbacks" };
+    host::with_logs(result, &hosts).with_context(|| format!("replay it with `cargo xtask judge {name} {seed}`"))
 }
 
 fn judge([first, worker]: &mut [Host; 2], seed: u64, forms: &[&str]) -> Result<()> {

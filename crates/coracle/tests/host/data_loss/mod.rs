@@ -8,11 +8,8 @@
 //!
 //! Whatever the seed, a test runs each command of its group in [`table`], and fails if one has no effect.
 //!
-//! | Variable | Meaning |
-//! | --- | --- |
-//! | `CORACLE_SEEDS=17..18` | Replays a sequence. A wider range searches for more |
-//! | `CORACLE_SEEDS=fresh` | Draws a seed, and prints it |
-//! | `CORACLE_COMMANDS=upgrade,reset` | Gives the ignored test only these commands, in this order |
+//! `cargo xtask judge data-loss 17` replays a sequence, and a range searches for more. The judge `data-loss-slow` runs the
+//! ignored tests. `CORACLE_COMMANDS=upgrade,reset` gives the last of them only these commands, in this order.
 
 mod applications;
 mod commands;
@@ -37,54 +34,54 @@ const SEEDS: &str = "0..1";
 
 #[test]
 fn container_commands_lose_no_file() -> Result<()> {
-    run(SEEDS, |world| world.shuffled(table::CONTAINERS))
+    run("data-loss", SEEDS, |world| world.shuffled(table::CONTAINERS))
 }
 
 #[test]
 fn backups_and_moves_lose_no_file() -> Result<()> {
-    run(SEEDS, |world| world.shuffled(table::PODS))
+    run("data-loss", SEEDS, |world| world.shuffled(table::PODS))
 }
 
 #[test]
 fn a_writer_loses_no_row_and_runs_again() -> Result<()> {
-    run(SEEDS, |world| world.shuffled(table::WRITERS))
+    run("data-loss", SEEDS, |world| world.shuffled(table::WRITERS))
 }
 
 #[test]
 #[ignore = "slow: CI runs these restores in a fixed order, in `applications`"]
 fn accidents_and_their_remedies_lose_no_row() -> Result<()> {
-    run(SEEDS, |world| world.shuffled(table::RELEASES))
+    run("data-loss-slow", SEEDS, |world| world.shuffled(table::RELEASES))
 }
 
 #[test]
 #[ignore = "slow: CI runs these commands in a fixed order, in `site`"]
 fn upgrades_lose_no_file() -> Result<()> {
-    run(SEEDS, |world| world.shuffled(table::UPGRADES))
+    run("data-loss-slow", SEEDS, |world| world.shuffled(table::UPGRADES))
 }
 
 #[test]
 fn resets_lose_no_file() -> Result<()> {
-    run(SEEDS, |world| world.shuffled(table::RESETS))
+    run("data-loss", SEEDS, |world| world.shuffled(table::RESETS))
 }
 
 #[test]
 #[ignore = "it takes long, and tries a new sequence each time"]
 fn all_commands_together_lose_no_file() -> Result<()> {
     let Ok(names) = std::env::var("CORACLE_COMMANDS") else {
-        return run("fresh", |world| world.shuffled(table::all()));
+        return run("data-loss-slow", "fresh", |world| world.shuffled(table::all()));
     };
 
     let goals = names.split(',').map(table::find).collect::<Result<Vec<_>>>()?;
-    run(SEEDS, |_| goals.clone())
+    run("data-loss-slow", SEEDS, |_| goals.clone())
 }
 
-fn run(default_seeds: &str, goals: impl Fn(&mut World) -> Vec<&'static Command>) -> Result<()> {
+fn run(judge: &str, default_seeds: &str, goals: impl Fn(&mut World) -> Vec<&'static Command>) -> Result<()> {
     let of_the_gate = std::env::var("CORACLE_TEST_SEED").ok().and_then(|seed| seed.parse::<u64>().ok());
     let default_seeds = of_the_gate.map_or_else(|| default_seeds.to_owned(), |seed| format!("{seed}..{}", seed + 1));
     let text = std::env::var("CORACLE_SEEDS").unwrap_or(default_seeds);
     for seed in seeds(&text).context("CORACLE_SEEDS is `fresh`, or FIRST..END with at least one seed")? {
         // Printed first, because a test that times out returns no error.
-        let replay = format!("replay it with CORACLE_SEEDS={seed}..{}", seed + 1);
+        let replay = format!("replay it with `cargo xtask judge {judge} {seed}`");
         println!("{replay}");
 
         let lab = Lab::new()?;

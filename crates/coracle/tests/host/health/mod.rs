@@ -1,6 +1,6 @@
 //! Judges `coracle status` by a canary, after one random fault. `judge.py` has the rules.
 //!
-//! `CORACLE_SEEDS=17..18` replays a seed, and a wider range tries more. A seed chooses among what it finds on the
+//! `cargo xtask judge status 17` replays a seed, and a range tries more. A seed chooses among what it finds on the
 //! machine, so another release may get another fault from it.
 
 use std::collections::BTreeMap;
@@ -50,7 +50,7 @@ fn judge_all(default_seeds: Range<u64>) -> Result<()> {
     let work = || {
         while let Some(seed) = next_seed() {
             let story = judge(seed, &[]).unwrap_or_else(|error| format!("{error:#}\nNO VERDICT"));
-            println!("CORACLE_SEEDS={seed}..{}\n{story}", seed + 1);
+            println!("cargo xtask judge status {seed}\n{story}");
             *counts.lock().expect("no panic").entry(last_line(&story).to_owned()).or_default() += 1;
         }
     };

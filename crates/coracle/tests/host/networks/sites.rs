@@ -1,6 +1,6 @@
 //! Plays the stories of `coracle-sites` on real machines, and checks its three rules with real traffic.
 //!
-//! `CORACLE_SEEDS=17..18` replays a story, and a wider range searches for more.
+//! `cargo xtask judge real-sites 17` replays a story, and a range searches for more.
 
 use std::net::IpAddr;
 
@@ -38,7 +38,7 @@ fn generated_laptops_stay_closed_as_under_dockerd() -> Result<()> {
     for seed in seeds(18) {
         let story = Story::generate(seed);
         let owner = Owner::generate(seed);
-        let replay = format!("replay it with CORACLE_SEEDS={seed}..{}", seed + 1);
+        let replay = format!("replay it with `cargo xtask judge laptops {seed}`");
         println!("{story}{owner:?}\n{replay}");
 
         let paths = |program| open_paths(&story, owner, program).with_context(|| format!("{program}: {replay}"));
@@ -73,7 +73,7 @@ fn open_paths(story: &Story, owner: Owner, program: &str) -> Result<String> {
 fn run(seed: u64) -> Result<()> {
     // Printed first, because a test that times out returns no error.
     let story = Story::generate(seed);
-    let replay = format!("replay it with CORACLE_SEEDS={seed}..{}", seed + 1);
+    let replay = format!("replay it with `cargo xtask judge real-sites {seed}`");
     println!("{story}{replay}");
 
     let lab = Lab::new()?;

@@ -36,7 +36,8 @@ fn writes_have_the_results_of_kube_apiserver() {
     run_with("oracle/run.sh", &["--policies", "--seed", "0", "--requests", "200"], SECONDS_MAX);
 }
 
-/// `CORACLE_ORACLE_REQUESTS` sets the number of requests. A quarter as many follow under admission policies. The output names the seeds.
+/// `cargo xtask judge api` sets the first seed and the number of requests. A quarter as many follow under admission
+/// policies. The output names the seeds.
 #[test]
 #[ignore = "slow: scripts/test-slow runs it"]
 fn fresh_writes_have_the_results_of_kube_apiserver() {
@@ -103,7 +104,7 @@ fn services_answer_fresh_stories_as_with_kube_proxy() {
     tell_fresh_stories("stories/proxies.sh", "40");
 }
 
-/// `CORACLE_STORIES` replaces the count, or the whole run with stories such as `job-17`.
+/// `cargo xtask judge` replaces the count, or the whole run with stories such as `job-17`.
 fn tell_fresh_stories(script: &str, count: &str) {
     let stories = std::env::var("CORACLE_STORIES").unwrap_or_else(|_| count.to_owned());
     let mut arguments = match stories.parse::<u32>() {

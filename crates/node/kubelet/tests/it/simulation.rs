@@ -2,7 +2,7 @@
 //!
 //! A seed gives one pod and its life ([`story`]). The pods of consecutive seeds share a node, whose kubelet is killed and
 //! whose API server goes away meanwhile. [`rules`] judges what the runtime and the API server have seen.
-//! `CORACLE_SEEDS=17..18` replays one seed, and a wider range searches for more. The order of tasks that wake in the same
+//! `cargo xtask judge kubelet 17` replays one seed, and a range searches for more. The order of tasks that wake in the same
 //! millisecond is not seeded, so a failure prints its whole story.
 
 mod api;

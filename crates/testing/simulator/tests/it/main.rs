@@ -1,4 +1,4 @@
-//! Runs seeds. `CORACLE_SEEDS=17..18` replays one, and a wider range searches for more.
+//! Runs seeds. `cargo xtask judge simulator 17` replays one, and a range searches for more.
 
 use coracle_simulator::{SCENE_COUNT, Sabotage, controller_names, run};
 
@@ -9,7 +9,7 @@ fn invariants_hold_and_everything_converges() {
     let (first, end) = range.split_once("..").expect("CORACLE_SEEDS is FIRST..END");
     for seed in first.parse().expect("a number")..end.parse().expect("a number") {
         if let Err(report) = run(seed, None) {
-            panic!("{report}\nreplay it with CORACLE_SEEDS={seed}..{}", seed + 1);
+            panic!("{report}\nreplay it with `cargo xtask judge simulator {seed}`");
         }
     }
 }

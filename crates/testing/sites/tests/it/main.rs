@@ -1,4 +1,4 @@
-//! Runs seeds. `CORACLE_SEEDS=17..18` replays one, and a wider range searches for more.
+//! Runs seeds. `cargo xtask judge sites 17` replays one, and a range searches for more.
 
 use coracle_sites::{Sabotage, Story, judge, seeds};
 
@@ -6,7 +6,7 @@ use coracle_sites::{Sabotage, Story, judge, seeds};
 fn the_planner_keeps_the_rules() {
     for seed in seeds(3000) {
         if let Err(violation) = judge(seed, None) {
-            panic!("{violation}\nreplay it with CORACLE_SEEDS={seed}..{}", seed + 1);
+            panic!("{violation}\nreplay it with `cargo xtask judge sites {seed}`");
         }
     }
 }

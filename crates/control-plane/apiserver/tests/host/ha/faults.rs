@@ -1,5 +1,6 @@
 //! Records and checks a history through two API servers on three etcd members, each on a machine of namespaces, while
-//! faults are injected. `CORACLE_FAULT_SEED` selects the order of the faults and their victims.
+//! faults are injected. `cargo xtask judge etcd-faults SEED` selects the order of the faults and their victims, and
+//! `CORACLE_FAULT_ROUNDS` the number of rounds.
 
 use std::ops::RangeInclusive;
 use std::os::fd::AsFd as _;
@@ -92,7 +93,7 @@ async fn subprocess_server() {
 
 fn run(default_seed: u64, rounds: usize) {
     let seed = std::env::var("CORACLE_FAULT_SEED").map_or(default_seed, |seed| seed.parse().expect("a number"));
-    println!("CORACLE_FAULT_SEED={seed}");
+    println!("seed {seed}, for `cargo xtask judge etcd-faults {seed}`");
     let mut random = StdRng::seed_from_u64(seed);
     let mut cluster = Cluster::start(Arc::new(Workload::new("faults")));
     let before = record_and_check(&mut cluster, |cluster| {

@@ -1,7 +1,7 @@
 //! Compares a worker on Debian 13 with upstream's kubelet and containerd, which run beside it with the driver systemd.
 //!
 //! The same pods must have the same cgroups on both, after each step, and busy pods must get the CPU that they request.
-//! `differences.txt` has the exceptions. `CORACLE_TEST_SEED` replays the pods of a run.
+//! `differences.txt` has the exceptions. `cargo xtask judge cgroups SEED` replays the pods of a run.
 
 mod nodes;
 mod pods;
@@ -30,7 +30,7 @@ fn pods_get_the_cgroups_and_the_cpu_that_upstream_gives_them() -> Result<()> {
         Ok(text) => text.parse()?,
         Err(_) => RandomState::new().hash_one(()) >> 32,
     };
-    println!("CORACLE_TEST_SEED={seed}");
+    println!("replay it with `cargo xtask judge cgroups {seed}`");
 
     let mut judge = Judge { nodes: Nodes::start()?, list: Differences::parse(include_str!("differences.txt"), "v2") };
     judge.run(&mut Rng::new(seed)).inspect_err(|_| judge.nodes.print_state())

@@ -95,7 +95,7 @@ impl Life {
         let rule = self.broken.as_ref()?;
         let Self { seed, pod, behavior, object, .. } = self;
         let log = String::from_iter(self.log.iter().map(|(at, text)| format!("{:8.3} {text}\n", *at as f64 / 1000.0)));
-        let replay = format!("replay it with CORACLE_SEEDS={seed}..{}", seed + 1);
+        let replay = format!("replay it with `cargo xtask judge kubelet {seed}`");
         Some(format!("{pod}\n{behavior:?}\n{log}{}\n{rule}\n{replay}", object["status"]))
     }
 
