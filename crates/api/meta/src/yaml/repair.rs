@@ -1,4 +1,7 @@
 //! Rewrites YAML that `libyaml` accepts but our parser rejects into an equivalent that both accept.
+//!
+//! libyaml-safer 0.3.0 cannot replace the parser and this pass. It panics on a block scalar without a final newline,
+//! and it rejects `\'` in double quotes, which Go accepts.
 
 use granit_parser::{ErrorKind, ScanError};
 
