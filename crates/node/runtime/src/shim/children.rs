@@ -5,8 +5,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 use coracle_cdi::Stage;
-use coracle_host::process::Stat;
-use coracle_host::process::{Cloned, Exit, Namespace};
+use coracle_host::process::{Cloned, Exit, Namespace, Stat};
 use coracle_host::{Context, Error, Result, fs as host_fs, info, process, unix};
 use rustix::event::epoll::EventFlags;
 
