@@ -133,7 +133,7 @@ jobs:
       options: --privileged --init --cgroupns=host --volume /lib/modules:/lib/modules:ro --volume /tmp --volume /var/tmp
       volumes: ['/usr/local/lib/android:/unused/android', '/usr/share/dotnet:/unused/dotnet', '/usr/local/.ghcup:/unused/ghcup']
     steps:
-      # The earlier releases are built from their commits.
+      # The last release is built from its commit.
       - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262 # v4.4.0
         with:
           fetch-depth: 0
@@ -153,13 +153,12 @@ jobs:
           merge-multiple: true
           path: target/release-files
       - run: cd target/release-files && sha256sum coracle* install.sh >SHA256SUMS
-      - name: Cache the earlier releases and the guests
+      - name: Cache the last release and the guests
         uses: actions/cache@0057852bfaa89a56745cba8c7296529d2fc39830 # v4.3.0
         with:
           key: gate-tools-${{ hashFiles('scripts/setup', 'scripts/build-old-releases', 'scripts/install-cargo-about') }}
           path: |
             target/0.*
-            target/format-*
             target/guest-*
             target/cargo-about
       - name: Continue an earlier attempt of this run

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Command, CommandFactory as _};
 
-/// The generated reference has usage lines, and the page on older releases has their commands.
-const UNCHECKED: [&str; 2] = ["commands", "release-steps.md"];
+/// The generated reference has usage lines.
+const UNCHECKED: [&str; 1] = ["commands"];
 
 /// Internal processes, which the manual names as `ps` shows them.
 const PROCESSES: [&str; 2] = ["rootless-keeper", "host-shutdown"];

@@ -1,4 +1,4 @@
-//! Facts that several crates share: Coracle's labels and annotations, default ports, and thresholds.
+//! Facts that several crates share: Coracle's labels and annotations, default ports, thresholds, and the order of releases.
 //!
 //! The doc comments in [`names`] and [`ports`] are also the manual's page `docs/reference/names.md`, which a test writes.
 
@@ -17,6 +17,7 @@ macro_rules! documented {
 
 pub mod names;
 pub mod ports;
+pub mod release;
 pub mod thresholds;
 pub mod volume_dirs;
 

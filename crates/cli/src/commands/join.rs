@@ -168,8 +168,9 @@ impl Options {
         if is_member {
             self.check_against_cluster(config)?;
             config.check_restart(discovery.is_some())?;
-            let client = || coracle_join::Membership::load(data_dir)?.client();
-            coracle_supervisor::release_steps::check(data_dir, true, &client).await?;
+        }
+        if coracle_upgrade::offered::is_this_process(data_dir) {
+            coracle_upgrade::offered::check_node(data_dir)?;
         }
         crate::config::finish_dry_run(data_dir)
     }

@@ -160,15 +160,7 @@ pub async fn run(command: Command) -> Result<ExitCode> {
 
 /// This process waits for the pods, so that the user sees the progress and can interrupt it.
 async fn stop_pods(data_dir: &DataDir, name: &str) -> Result<()> {
-    let nodes = match control::call(data_dir, &Request::StopAgent { name: name.to_owned() }).await {
-        // Release 0.5.0 sends only this text.
-        Err(error) if error.to_string().contains("unknown variant") => {
-            complain!("coracle: warning: the cluster runs an earlier release, which kills the pods at once");
-            return Ok(());
-        }
-        nodes => nodes?,
-    };
-
+    let nodes = control::call(data_dir, &Request::StopAgent { name: name.to_owned() }).await?;
     let instance = coracle_bootstrap::load_settings(data_dir)?.instance;
     for node in nodes {
         local_nodes::stop_pods(&instance, Some(node.data_dir.as_ref())).await?;

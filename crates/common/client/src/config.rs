@@ -37,8 +37,6 @@ pub struct ClientConfig {
     pub token_file: Option<PathBuf>,
     /// The user's headers for impersonation and basic authentication.
     pub headers: http::HeaderMap,
-    /// Whether the kubeconfig has a token or a password that is left out, because the server has no TLS.
-    pub has_unsent_credentials: bool,
     /// The name to verify the server's certificate against, instead of the URL's host.
     pub tls_server_name: Option<String>,
     /// Accepts any server certificate.

@@ -39,9 +39,9 @@ pub fn open(name: &str) -> Result<File> {
     Ok(file)
 }
 
-/// Sets whether the kernel leaves checksums and the segmentation of TCP to the reader. The device keeps the setting.
-pub fn set_offloads(file: &File, is_on: bool) -> Result<()> {
-    let flags = if is_on { libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F_TSO6 } else { 0 };
+/// Has the kernel leave checksums and the segmentation of TCP to the reader. The device keeps the setting.
+pub fn enable_offloads(file: &File) -> Result<()> {
+    let flags = libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F_TSO6;
     // SAFETY: TUNSETOFFLOAD takes an integer.
     if unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETOFFLOAD, libc::c_ulong::from(flags)) } < 0 {
         return Err(io::Error::last_os_error()).context(|| "set the offloads of a TUN device".to_owned());

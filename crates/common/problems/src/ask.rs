@@ -4,23 +4,18 @@ use std::time::Duration;
 
 use coracle_client::Client;
 
-use crate::problem::older_release;
 use crate::{Code, Findings, Problem};
 
 /// Where an API server serves the [`Findings`] of its control plane.
 pub const CONTROL_PLANE_PATH: &str = "/coracle/problems";
-/// Where release 0.6.0 serves the problems that it knows.
-const BUILT_INS_PATH: &str = "/coracle/built-in-objects";
 const LIVENESS_TIME_MAX: Duration = Duration::from_secs(10);
 const SILENT_TIME_MAX: Duration = Duration::from_secs(2);
 /// The probes of a process take at most twenty seconds.
 const PROBES_TIME_MAX: Duration = Duration::from_secs(25);
 
 enum Failure {
-    /// The request was not allowed, which says nothing about the process.
+    /// The request was not allowed, or the path is not served. That says nothing about the process.
     Refused(String),
-    /// The process does not serve the path.
-    Unsupported,
     Silent(String),
 }
 
@@ -30,20 +25,19 @@ pub async fn ask_node(client: &Client, node: &str) -> Vec<Problem> {
     const UNCHECKED: &str = "DNS, the network and the disks";
     let explain = |failure| match failure {
         Failure::Refused(reason) => Code::NotChecked.because(format!("{UNCHECKED} were not checked: {reason}")),
-        Failure::Unsupported => older_release(UNCHECKED),
         Failure::Silent(reason) => unreachable(&reason),
     };
 
-    // This runs no probe, so it finds a dead node sooner. Older releases report their stuck loops only here.
+    // This runs no probe, so it finds a dead node sooner.
     let mut problems = match within(LIVENESS_TIME_MAX, "nodes/proxy", client.stuck_on_node(node)).await {
         Ok(stuck) => {
             let path = format!("/api/v1/nodes/{node}/proxy/healthz/self-test");
-            let findings = within(PROBES_TIME_MAX, "nodes/proxy", read(client, &path)).await;
-            let mut problems = findings.map_or_else(|failure| vec![explain(failure)], |it| it.received_from(node));
-            if !problems.iter().any(|problem| problem.is(Code::LoopStuck)) {
-                problems.extend(stuck.map(|stuck| Code::LoopStuck.because(stuck)));
+            match within(PROBES_TIME_MAX, "nodes/proxy", read(client, &path)).await {
+                Ok(findings) => findings.received_from(node),
+                Err(failure) => {
+                    [explain(failure)].into_iter().chain(stuck.map(|it| Code::LoopStuck.because(it))).collect()
+                }
             }
-            problems
         }
         Err(failure) => vec![explain(failure)],
     };
@@ -63,20 +57,9 @@ pub async fn ask_silent_node(client: &Client, node: &str) -> Option<Problem> {
 #[coracle_tasks::boxed]
 pub async fn ask_control_plane(client: &Client) -> Vec<Problem> {
     const UNCHECKED: &str = "the store, webhooks and built-in objects";
-    let request = async {
-        match read(client, CONTROL_PLANE_PATH).await {
-            // A role may allow only the older path.
-            Err(error) if error.status().is_some_and(|status| matches!(status.code, 403 | 404)) => {
-                read(client, BUILT_INS_PATH).await
-            }
-            result => result,
-        }
-    };
-
-    vec![match within(PROBES_TIME_MAX, CONTROL_PLANE_PATH, request).await {
+    vec![match within(PROBES_TIME_MAX, CONTROL_PLANE_PATH, read(client, CONTROL_PLANE_PATH)).await {
         Ok(findings) => return findings.received_from(""),
         Err(Failure::Refused(reason)) => Code::NotChecked.because(format!("{UNCHECKED} were not checked: {reason}")),
-        Err(Failure::Unsupported) => older_release(UNCHECKED),
         Err(Failure::Silent(reason)) => Code::ApiServerDown.because(format!("its problems cannot be read: {reason}")),
     }]
 }
@@ -108,7 +91,7 @@ async fn within<T>(
     };
     result.map_err(|error| match error.status().map(|status| status.code) {
         Some(403) => Failure::Refused(format!("no right to get {right}")),
-        Some(404) => Failure::Unsupported,
+        Some(404) => Failure::Refused("the process has no probes".to_owned()),
         _ => Failure::Silent(error.with_causes()),
     })
 }

@@ -154,8 +154,6 @@ codes! {
     VolumesRetained [] Warning "check the applications, and then run `coracle unretain`",
     /// A restore has begun to replace a namespace, and has not finished.
     RestoreUnfinished [] Warning "unless that restore still runs, repeat it, or run the command that it printed for the way back",
-    /// A release without codes has reported the problem.
-    Unclassified [] Error "",
     /// A check could not be made.
     NotChecked [] Unknown "run the command as root on a control plane",
 }

@@ -82,12 +82,11 @@ impl fmt::Display for Problem {
 /// The response of a node or a control plane.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Findings {
-    /// The causes of the errors, which release 0.6.0 reads and sends.
-    pub problems: Vec<String>,
+    /// The causes of the errors. Release 0.8.0 rejects a response without this field.
+    problems: Vec<String>,
     /// The other causes, likewise.
-    pub warnings: Vec<String>,
-    /// Release 0.6.0 does not send this.
-    all: Option<Vec<Problem>>,
+    warnings: Vec<String>,
+    all: Vec<Problem>,
 }
 
 impl Findings {
@@ -98,28 +97,17 @@ impl Findings {
             let selected = all.iter().filter(|problem| (problem.severity == Severity::Error) == are_errors);
             selected.map(|problem| problem.cause.clone()).collect()
         };
-        Self { problems: causes(true), warnings: causes(false), all: Some(all) }
+        Self { problems: causes(true), warnings: causes(false), all }
     }
 
     /// Returns the problems of a response, errors first. `node` is its sender, or empty for a control plane.
     #[must_use]
     pub fn received_from(self, node: &str) -> Vec<Problem> {
-        let mut all = self.all.unwrap_or_else(|| {
-            let errors = self.problems.iter().map(|cause| Code::Unclassified.because(cause));
-            let warnings = self.warnings.iter().map(|cause| Code::Unclassified.because(cause).warning_unless(false));
-            let unchecked = if node.is_empty() { "webhooks and APIServices" } else { "sandboxes and the pod network" };
-            errors.chain(warnings).chain([older_release(unchecked)]).collect()
-        });
-
+        let mut all = self.all;
         all.sort_by_key(|problem| problem.severity);
         all.truncate(RECEIVED_MAX);
         all.into_iter().map(|problem| Problem { node: node.to_owned(), ..problem.printable() }).collect()
     }
-}
-
-pub(crate) fn older_release(unchecked: &str) -> Problem {
-    let cause = format!("{unchecked} were not checked: that takes a newer release of Coracle");
-    Code::NotChecked.because(cause).with_remedy("upgrade that machine")
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Wrote data.tar.gz. The fixture never changes; copy this directory for a new data format.
 # The keys in it were generated for this fixture and protect nothing.
-# usage: write-fixture.sh CORACLE, with the binary of commit 250214d that scripts/setup builds
+# usage: write-fixture.sh CORACLE, with the binary of commit 250214d
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 root=/tmp/coracle-format-1

@@ -1,5 +1,4 @@
-//! Tests that data format 1 (commit 250214d) opens without loss, and that pods of that release are adopted without a
-//! restart.
+//! Tests that data format 1 (commit 250214d) opens without loss.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -54,39 +53,4 @@ fn format_1_fixture_opens() {
     assert!(cluster.kubectl("default").ok(&["get", "--raw", "/version"]).contains("v1.36."), "it keeps its version");
     drop(cluster);
     std::fs::remove_file(FIXTURE_ROOT).expect("remove the link");
-}
-
-#[test]
-#[ignore = "slow: scripts/test-slow runs it"]
-fn pods_of_the_format_1_release_are_adopted() {
-    let old = in_package("../../target/format-1/coracle");
-    assert!(old.exists(), "{} is missing: run scripts/test-slow", old.display());
-    let mut cluster = Cluster::start(options(old.clone(), "10.232.0.0/24", "10.132.0.0/16")).expect("start");
-    let mut populate = isolated_command(in_package("tests/format-1/populate.sh"));
-    run(populate.arg(old).arg(cluster.data_dir()).env("KUBECONFIG", cluster.kubeconfig()));
-    let kubectl = cluster.kubectl("default");
-    let identity = || {
-        [".status.podIP", ".status.containerStatuses[0].containerID", ".status.containerStatuses[0].restartCount"]
-            .map(|path| kubectl.value("pod/web", path))
-    };
-    let before = identity();
-
-    cluster.interrupt().expect("stop the old release");
-    cluster.set_binary(coracle_binary().into());
-    cluster.up().expect("start this release");
-
-    assert_data_is_intact(&kubectl);
-    wait_for_output(&kubectl, "cat /scratch/note", "from the emptyDir");
-    // The kubelet still updates the pod's volumes, and finds the log that the old shim writes.
-    let _ = kubectl.ok(&["patch", "secret", "password", "-p", r#"{"stringData":{"value":"changed"}}"#]);
-    wait_for_output(&kubectl, "echo later >/proc/1/fd/1; cat /password/value", "changed");
-    let log = kubectl.ok(&["logs", "web"]);
-    assert!(log.starts_with("started\n") && log.contains("later"), "{log}");
-    assert_eq!(identity(), before);
-
-    // The old shim restarts a container for this release, with the same volumes.
-    let _ = kubectl.command(&["exec", "web", "--", "/busybox", "touch", "/exit"]).output();
-    kubectl.wait("pod/web", ".status.containerStatuses[0].restartCount", "1", TIMEOUT);
-    wait_for_output(&kubectl, "cat /scratch/note", "from the emptyDir");
-    let _ = kubectl.ok(&["delete", "pod", "web", "--timeout=180s"]);
 }

@@ -37,11 +37,6 @@ impl Engine {
             resolved => resolved?,
         }
 
-        let is_new = self.network(&endpoint.network)?.config.needs_current_monitor() || !endpoint.link_local.is_empty();
-        if is_new && container.status.phase.is_active() && !container.status.knows_network_options {
-            return Err(container.conflict("cannot join that network in this run: stop it and start it first"));
-        }
-
         self.change(container, Change::Connect(endpoint))
     }
 

@@ -161,7 +161,7 @@ pub struct Status {
     pub ports: Vec<PortBinding>,
     /// The IPv6 side of those that name no address.
     pub implied_ports: Vec<PortBinding>,
-    /// Whether its monitor knows macvlan networks and all options of bridges, unlike that of release 0.3.0.
+    /// Set while it runs. Without it, the commands of release 0.8.0 would not connect it to a macvlan network.
     pub(crate) knows_network_options: bool,
 }
 
@@ -194,13 +194,6 @@ impl Attachment {
     pub(crate) fn new(network: &Network, interface: String, addresses: Vec<InterfaceAddress>) -> Self {
         let attachment = Self { network: network.config.name.clone(), interface, mac: [0; 6], addresses };
         Self { mac: attachment.ipv4().map(|address| address.mac()).unwrap_or_default(), ..attachment }
-    }
-
-    /// Returns the interface of a container that an earlier release has started.
-    pub(crate) fn of_default(address: Address) -> Self {
-        let Address { ip, gateway, prefix_len } = address;
-        let addresses = vec![InterfaceAddress { ip: ip.into(), gateway: gateway.into(), prefix_len }];
-        Self { network: crate::DEFAULT_NETWORK.into(), interface: "eth0".into(), mac: address.mac(), addresses }
     }
 
     /// Returns the IPv4 address.

@@ -162,10 +162,7 @@ impl Engine {
         let lost = || Status { phase: Phase::Running, ..Status::default() };
         let spare = read_json::<Status>(&self.spare_status_path(id)).ok().flatten();
         let stored = || read_json(&dir.join(STATUS_FILE)).unwrap_or_else(|_| Some(lost()));
-        let mut status: Status = spare.or_else(stored).unwrap_or_default();
-        if status.attachments.is_empty() {
-            status.attachments.extend(status.address.map(Attachment::of_default));
-        }
+        let status: Status = spare.or_else(stored).unwrap_or_default();
         let record = self.read_record(id)?.ok_or_else(|| Error::NoSuchContainer(id.to_owned()))?;
         Ok(Container { record, status, dir })
     }

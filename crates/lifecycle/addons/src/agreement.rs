@@ -1,6 +1,6 @@
 //! Finds the settings on which control planes disagree. A request would then fare differently on each of them.
 //!
-//! Each control plane adds its settings to the record of its names. One of an earlier release has none, and is left out.
+//! Each control plane adds its settings to the record of its names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -34,7 +34,7 @@ pub struct Shared {
 pub enum SharedValue {
     /// The value itself.
     Plain {
-        /// As the user wrote it. Messages show this, and release 0.3.0 compares it.
+        /// As the user wrote it. Messages show this.
         written: String,
         /// The same for every spelling of the value; `None` for the default.
         canonical: Option<String>,
@@ -50,8 +50,7 @@ type Texts = BTreeMap<String, String>;
 /// The settings of one control plane.
 struct Record {
     written: Texts,
-    /// Release 0.3.0 has none.
-    canonical: Option<Texts>,
+    canonical: Texts,
 }
 
 /// Returns one sentence for each setting on which the control planes disagree.
@@ -127,15 +126,12 @@ fn parse(entry: &str) -> Option<(String, Record)> {
         let settings = entry[field].as_object()?.iter();
         Some(settings.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned()))).collect())
     };
-    Some((entry["node"].as_str()?.to_owned(), Record { written: texts("settings")?, canonical: texts("canonical") }))
+    Some((entry["node"].as_str()?.to_owned(), Record { written: texts("settings")?, canonical: texts("canonical")? }))
 }
 
 fn compare(planes: &BTreeMap<String, Record>) -> Vec<String> {
     let names: BTreeSet<&String> = planes.values().flat_map(|record| record.written.keys()).collect();
-    let is_one_value = |name: &String| {
-        let values = planes.values().map(|record| Some(record.canonical.as_ref()?.get(name)));
-        values.collect::<Option<BTreeSet<_>>>().is_some_and(|values| values.len() == 1)
-    };
+    let is_one_value = |name: &String| BTreeSet::from_iter(planes.values().map(|it| it.canonical.get(name))).len() == 1;
     let describe = |name: &String| {
         let mut nodes = BTreeMap::<&str, Vec<&str>>::new();
         for (node, record) in planes {
@@ -178,16 +174,13 @@ mod tests {
     }
 
     #[test]
-    fn another_spelling_or_an_earlier_release_is_no_disagreement() {
+    fn another_spelling_is_no_disagreement() {
         let two_hours = || plane("a", &[ttl("2h", Some("7200s"))]);
-        let earlier = || parse(r#"{"node": "b", "settings": {"event-ttl": "2h"}}"#).expect("a record");
         for planes in [
             [two_hours(), plane("b", &[ttl("120m", Some("7200s"))])],
             [plane("a", &[ttl("1h", None)]), plane("b", &[])],
-            [two_hours(), earlier()],
         ] {
             assert_eq!(compare(&planes.into()), [""; 0]);
         }
-        assert_eq!(compare(&[plane("a", &[]), earlier()].into()).len(), 1);
     }
 }

@@ -16,7 +16,7 @@ use anyhow::{Context as _, Result, ensure};
 use coracle_bootstrap::DataDir;
 use coracle_image::{ImageStore, Reference};
 use coracle_kubelet::{BackupHold, ExportStream, Exporter, Pods};
-use coracle_volumes::{MESSAGE_BYTES_MAX, Server, UNSUPPORTED_RELEASE, VolumeId, Volumes};
+use coracle_volumes::{MESSAGE_BYTES_MAX, Server, VolumeId, Volumes};
 use serde::{Deserialize, Serialize};
 
 pub use self::client::remote;
@@ -39,7 +39,7 @@ pub(crate) enum Request {
     LastWrite { dir: String },
     /// Responds with the [`postgres::Instance`] in a PVC's directory, in JSON.
     Postgres { dir: String },
-    /// Runs a pod's pre hook. Release 0.6.0 knows neither this request nor the next two.
+    /// Runs a pod's pre hook.
     Hold(BackupHold),
     /// Keeps the post hooks of a backup from running yet.
     Renew { holder: String },
@@ -57,17 +57,8 @@ pub(crate) struct Survey {
     /// Those that were built or loaded.
     pub images: Vec<Image>,
     pub container_volumes: Result<Vec<ContainerVolume>, String>,
-    /// Every release since 0.6.0 sets it.
+    /// Always set, because release 0.8.0 rejects a response without it.
     can_pause: bool,
-}
-
-impl Survey {
-    /// Fails for the response of a node that is too old.
-    pub fn parse(text: &str) -> Result<Self> {
-        let fields: coracle_json::Value = coracle_json::from_str(text)?;
-        ensure!(fields["canPause"] == true, UNSUPPORTED_RELEASE);
-        Ok(coracle_json::from_value(&fields)?)
-    }
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

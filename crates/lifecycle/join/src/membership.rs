@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::Node;
 use coracle_bootstrap::{ClusterSettings, DataDir, KubeconfigContext};
-use coracle_client::{Api, Client, ClientConfig, DeleteParams, Patch, PatchParams, Servers};
+use coracle_client::{Api, Client, ClientConfig, Patch, PatchParams, Servers};
 use coracle_instance::nodes::{LEAVE_ANNOTATION, addresses_of};
 use coracle_json::json;
 use coracle_kubelet::ServingTls;
@@ -110,12 +110,6 @@ pub async fn leave(data_dir: &DataDir) -> Result<()> {
 /// Returns once the Node is gone. Another machine may have joined under the name since, which `uid` tells.
 async fn ask_to_leave(client: &Client, name: &str, uid: &str) -> Result<()> {
     let api = Api::<Node>::all(client);
-    // A control plane of release 0.2.0 lets a node delete its Node, and does not know the annotation.
-    match api.delete(name, &DeleteParams::uid(uid)).await {
-        Err(error) if error.status().is_some_and(|status| status.code == 403) => {}
-        Err(error) if !error.is_not_found() && !error.is_conflict() => return Err(error.into()),
-        _ => return Ok(()),
-    }
     while let Some(node) = api.get_opt(name).await?.filter(|node| node.uid() == uid && !node.is_deleting()) {
         if node.annotation(LEAVE_ANNOTATION) != Some(uid) {
             let patch = Patch::Merge(json!({"metadata": {"annotations": {LEAVE_ANNOTATION: uid}}}));

@@ -28,7 +28,6 @@ const SETTLED_AFTER: Duration = Duration::from_secs(15);
 
 /// Returns the address from which the API server sees this node's requests, if that is none of the node's own.
 pub async fn translated_address(client: &Client, external_ips: &[IpAddr]) -> Option<IpAddr> {
-    // An API server of an earlier release does not say.
     let seen: IpAddr = client.get_json(PATH).await.ok()?["address"].as_str()?.parse().ok()?;
     (!coracle_instance::is_local(seen) && !external_ips.contains(&seen)).then_some(seen)
 }

@@ -37,7 +37,7 @@ pub enum Request {
         /// The node's name.
         name: String,
     },
-    /// Kills a node's agent, and leaves its pods and its link. A cluster of release 0.5.0 refuses it.
+    /// Kills a node's agent, and leaves its pods and its link.
     StopAgent {
         /// The node's name.
         name: String,

@@ -39,17 +39,9 @@ impl Baseline {
 
     fn forbids(&self, problem: &Problem) -> bool {
         let is_any = |codes: &[Code]| codes.iter().any(|code| problem.is(*code));
-        // An older release could not report these, or gave them no code.
-        let was_invisible = |earlier: &Problem| {
-            let is_reported_by_all = is_any(&[Code::NodeUnreachable, Code::LoopStuck]);
-            earlier.is(Code::NotChecked) && !problem.node.is_empty() && !is_reported_by_all
-        };
-        let mut of_node = self.0.iter().filter(|earlier| earlier.node == problem.node);
-        let may_be_old =
-            of_node.any(|it| (it.code == problem.code && it.subject == problem.subject) || was_invisible(it));
-
-        let is_of_older_control_plane = problem.is(Code::Unclassified) && problem.node.is_empty();
-        is_any(&ALWAYS) || !(is_any(&NEVER) || is_of_older_control_plane || may_be_old)
+        let is_same =
+            |it: &Problem| it.node == problem.node && it.code == problem.code && it.subject == problem.subject;
+        is_any(&ALWAYS) || !(is_any(&NEVER) || self.0.iter().any(is_same))
     }
 }
 
@@ -60,13 +52,11 @@ mod tests {
     #[test]
     fn only_new_or_dangerous_problems_forbid_an_upgrade() {
         let on = |node: &str, code: Code| Problem { node: node.to_owned(), ..code.because("") };
-        let before = Baseline(vec![on("a", Code::DnsFailing), on("old", Code::NotChecked), on("", Code::EtcdFailing)]);
+        let before = Baseline(vec![on("a", Code::DnsFailing), on("", Code::EtcdFailing)]);
         for (problem, forbids) in [
             (on("a", Code::DnsFailing), false),
             (on("b", Code::DnsFailing), true),
             (on("a", Code::PodNetworkDown), true),
-            (on("old", Code::PodNetworkDown), false),
-            (on("old", Code::NodeUnreachable), true),
             (on("", Code::EtcdFailing), true),
             (on("", Code::WebhookDown), false),
         ] {

@@ -29,7 +29,6 @@ const RETAINED: &str = r#"{"metadata": {}, "items": [{"metadata": {"name": "pv-1
 /// In place of a status code.
 const HANGS: u16 = 0;
 const GOOD: &str = r#"{"problems": [], "warnings": [], "all": []}"#;
-const OF_0_6_0: &str = r#"{"problems": [], "warnings": []}"#;
 
 type Row = (fn(&mut Cluster), Verdict, Code, &'static str);
 
@@ -44,9 +43,7 @@ const ROWS: &[Row] = &[
     (|it| it.respond(NODE, HANGS, ""), Broken, Code::NodeUnreachable, "timed out"),
     (|it| it.respond(NODE, 200, "{}"), Broken, Code::NodeUnreachable, "missing field"),
     (|it| it.respond(LOOPS, 403, ""), Unknown, Code::NotChecked, "no right to get nodes/proxy"),
-    (|it| it.respond(NODE, 404, ""), Unknown, Code::NotChecked, "a newer release"),
-    (|it| it.respond(NODE, 200, OF_0_6_0), Unknown, Code::NotChecked, "sandboxes and the pod network"),
-    (|it| it.respond(NODE, 200, r#"{"problems": ["no DNS"], "warnings": []}"#), Broken, Code::Unclassified, "no DNS"),
+    (|it| it.respond(NODE, 404, ""), Unknown, Code::NotChecked, "has no probes"),
     (|it| it.status.nodes[0].coracle_version = None, Unknown, Code::NotChecked, "1 of the nodes"),
     (|it| it.respond("/readyz", 500, ""), Broken, Code::ApiServerDown, "https://a is not ready"),
     (|it| it.respond("/readyz", HANGS, ""), Broken, Code::ApiServerDown, "https://a is not ready"),
@@ -159,7 +156,7 @@ impl Cluster {
 }
 
 fn node(name: &str) -> NodeStatus {
-    let coracle_version = Some("0.6.0".to_owned());
+    let coracle_version = Some("0.8.0".to_owned());
     NodeStatus { name: name.to_owned(), ready: true, control_plane: true, coracle_version, ..NodeStatus::default() }
 }
 

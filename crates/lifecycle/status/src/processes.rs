@@ -65,14 +65,7 @@ async fn ask(client: &Client, node: &NodeStatus) -> Vec<Problem> {
 pub(crate) async fn ask_local_node(socket: PathBuf, name: &str) -> Vec<Problem> {
     let node = name.to_owned();
     let ask = move || match control::self_test(&socket) {
-        Ok(findings) => {
-            let mut problems = findings.received_from(&node);
-            // Older releases report their stuck loops only here.
-            if !problems.iter().any(|problem| problem.is(Code::LoopStuck)) {
-                problems.extend(control::stuck(&socket)?.map(|stuck| Code::LoopStuck.because(stuck)));
-            }
-            Ok(problems)
-        }
+        Ok(findings) => Ok(findings.received_from(&node)),
         Err(error) if matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::PermissionDenied) => {
             Ok(vec![Code::NotChecked.because(format!("DNS, the network and the disks were not checked: {error}"))])
         }

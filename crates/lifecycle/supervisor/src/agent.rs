@@ -297,7 +297,6 @@ impl Agent {
             AgentContext { config, names, host, runtime: &runtime, clients, scope, runs_cni_plugins, self_test };
         context.self_test.watch_pods(&kubelet, context.trial_pod("coracle-status"));
         start_components(&context, pods_outside.subscribe()).await?;
-        host_guard::mark_guarded(&names.host);
         Ok(Self { runtime, kubelet, upgrade })
     }
 

@@ -206,7 +206,6 @@ impl Cluster {
 
     #[coracle_tasks::boxed(?Send)]
     async fn start_components(mut config: Config, mut names: Names, scope: ProcessScope) -> Result<Self> {
-        crate::agent::host_guard::remove_stale_redirects(&config.settings, &config.agent, &config.etcd_servers()).await;
         let switch = config.start_switch().await?;
         let mut chooser = HostAddresses::chooser(&config, &names);
         let addresses = HostAddresses::detect(&config, &names, &mut chooser).await?;

@@ -1,8 +1,7 @@
 //! Makes the checks of the next start, and changes nothing. The node may be running.
 
-use anyhow::{Context as _, Result, ensure};
-use coracle_apiserver::{AccessConfig, AuditConfig};
-use coracle_bootstrap::{Addon, Credentials, DataDir, RunningFlags, StackedMember};
+use anyhow::{Context as _, Result};
+use coracle_bootstrap::{Addon, Credentials, DataDir, StackedMember};
 use coracle_instance::Names;
 use coracle_instance::configs::proxy_config;
 
@@ -20,8 +19,7 @@ impl Config {
         let has_keys = self.settings.begun && !self.accept_data_loss;
         let credentials = if has_keys { lasting_credentials(data_dir) } else { trial_credentials() }?;
         let (encryption, _) = api.read_encryption(&credentials.encryption_key)?;
-        let loaded = api.load(data_dir, &credentials)?;
-        check_webhooks(data_dir, &loaded.access, &loaded.audit)?;
+        api.load(data_dir, &credentials)?;
         // An upgrade keeps the keys, and must not hold a second copy of all objects in memory.
         if has_keys && !coracle_upgrade::offered::is_this_process(data_dir) {
             coracle_storage::check_readable(data_dir, &api.storage, encryption).await?;
@@ -74,25 +72,6 @@ impl WorkerConfig {
         }
         Ok(())
     }
-}
-
-/// Fails if an upgrade would take away the credentials that a webhook gets today. A start only warns, as upstream starts too.
-fn check_webhooks(data_dir: &DataDir, access: &AccessConfig, audit: &AuditConfig) -> Result<()> {
-    // The releases that send credentials without TLS record no input files, and each webhook has such a file.
-    let sends_them = RunningFlags::last(data_dir).is_none_or(|last| last.inputs.is_empty());
-    if !sends_them || !coracle_upgrade::offered::is_this_process(data_dir) {
-        return Ok(());
-    }
-
-    let audit = audit.webhook.iter().map(|webhook| ("audit", &webhook.server));
-    for (purpose, server) in access.webhooks().into_iter().chain(audit) {
-        ensure!(
-            !server.has_unsent_credentials,
-            "the {purpose} webhook would no longer get its credentials, because its server is an http:// URL: use \
-             https:// in its kubeconfig, or remove the credentials"
-        );
-    }
-    Ok(())
 }
 
 /// Stands for the keys that a first start creates.

@@ -17,7 +17,6 @@ mod memory;
 mod node;
 mod options;
 mod refused_files;
-pub mod release_steps;
 mod scope;
 mod service_manager;
 pub mod standalone;

@@ -9,11 +9,6 @@ pub fn is_service() -> bool {
         && is_main_process(main_pid(), std::process::id(), coracle_upgrade::guard::parent_if_guard)
 }
 
-/// Returns whether a process with this one's environment belongs to a service, and is not its main process.
-pub(crate) fn runs_in_script_of_service(pid: u32) -> bool {
-    std::env::var_os("NOTIFY_SOCKET").is_some() && !is_main_process(main_pid(), pid, || None)
-}
-
 fn main_pid() -> Option<u32> {
     std::env::var("SYSTEMD_EXEC_PID").ok()?.parse().ok()
 }

@@ -108,7 +108,6 @@ impl Worker {
     #[coracle_tasks::boxed(?Send)]
     async fn start_components(config: &WorkerConfig, mut member: Membership, scope: ProcessScope) -> Result<Self> {
         let WorkerConfig { data_dir, agent: options, .. } = config;
-        crate::agent::host_guard::remove_stale_redirects(&member.settings, options, &[]).await;
         let client = member.client()?;
         let is_online = update_settings(&mut member, &client).await?;
         check_network(config, &member).await?;

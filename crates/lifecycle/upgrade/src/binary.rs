@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use aws_lc_rs::digest;
 use coracle_api_meta::KubeVersion;
+use coracle_well_known::release::precedence;
 
 use crate::protocol::{Binary, Role};
 
@@ -80,25 +81,20 @@ pub(crate) fn stamp(path: &Path) -> Option<String> {
     Some(format!("{}:{}:{}:{}.{}", file.dev(), file.ino(), file.len(), file.ctime(), file.ctime_nsec()))
 }
 
-/// Runs a binary for its release. Fails if a node could not try it and come back.
+/// Runs a binary for its release. Fails if a node could not try it.
 pub(crate) async fn release_of(path: &Path) -> Result<String> {
     ensure!(path.metadata()?.mode() & 0o111 != 0, "it is not executable: run `chmod +x` on it");
     let is_noexec = rustix::fs::statvfs(path)?.f_flag.contains(rustix::fs::StatVfsMountFlags::NOEXEC);
     ensure!(!is_noexec, "it cannot run in {}, which is mounted with noexec", path.parent().unwrap_or(path).display());
-    let version = parse_version(&output(path, &["version"]).await.context("it does not run")?)?;
-
-    let predates = "it predates `coracle upgrade`: install it on each machine, and restart Coracle there";
-    output(path, &["upgrade", "--help"]).await.context(predates)?;
-    Ok(version)
+    parse_version(&output(path, &["version"]).await.context("it does not run")?)
 }
 
 /// Fails if a binary cannot run a cluster of this Kubernetes version.
 pub(crate) async fn check_serves(path: &Path, version: KubeVersion) -> Result<()> {
     let printed = output(path, &["version"]).await?;
     let listed = printed.lines().find_map(|line| line.strip_prefix("serves Kubernetes "));
-    let served: Vec<String> = listed.into_iter().flat_map(|list| list.split(", ")).map(str::to_owned).collect();
     ensure!(
-        crate::raise::serves(&served, version),
+        listed.unwrap_or_default().split(", ").any(|served| served == version.to_string()),
         "the binary does not serve Kubernetes {version}, and a cluster's version is never lowered: restore a backup instead"
     );
     Ok(())
@@ -131,13 +127,6 @@ fn parse_version(output: &str) -> Result<String> {
         "it has the data format {format}, from which a node cannot go back: take a backup, and install it on each machine"
     );
     Ok(version.to_owned())
-}
-
-/// Orders releases. The pre-releases of one release count as equal.
-pub(crate) fn precedence(version: &str) -> Option<([u64; 3], bool)> {
-    let version = version.split('+').next()?;
-    let numbers: Option<Vec<u64>> = version.split('-').next()?.split('.').map(|number| number.parse().ok()).collect();
-    Some((numbers?.try_into().ok()?, !version.contains('-')))
 }
 
 async fn output(path: &Path, arguments: &[&str]) -> Result<String> {
@@ -188,12 +177,6 @@ mod tests {
     fn a_packages_binary_is_left_to_its_owner() {
         assert!(matches!(role_of(Path::new("/usr/bin/coracle")), Role::Manual(step) if step.contains("package")));
         assert!(!is_packaged(Path::new("/usr/local/bin/coracle")));
-    }
-
-    #[test]
-    fn releases_are_ordered_by_their_numbers() {
-        let ascending = ["1.x", "0.3.0", "0.9.0+local-1", "0.10.0-rc.1", "0.10.0", "1.0.0"];
-        assert!(ascending.map(precedence).is_sorted_by(|one, other| one < other));
     }
 
     #[test]

@@ -19,14 +19,15 @@ const OBJECTS_MAX: usize = 100;
 const PARALLEL_MAX: usize = 32;
 /// Short, because a NetworkPolicy drops many of these connections.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(3);
-pub(crate) const REQUEST_TIME_MAX: Duration = Duration::from_secs(20);
+const REQUEST_TIME_MAX: Duration = Duration::from_secs(20);
 const LIST_TIME_MAX: Duration = Duration::from_secs(30);
 /// A Service may have good and bad endpoints. Before a trial all tries must pass, and during it one.
 const TRIES: usize = 3;
 /// The name of the check.
 const ADMISSION: &str = "the admission of a pod";
-/// Recorded beside the names of the checks that have passed. Release 0.7.0 and earlier did not try admission.
-pub(crate) const ADMISSION_WAS_TRIED: &str = "an attempt at the admission of a pod";
+/// Recorded beside the names of the checks that have passed. Without it, a rollback to release 0.8.0 would demand
+/// [`ADMISSION`] even if that had failed before.
+const ADMISSION_WAS_TRIED: &str = "an attempt at the admission of a pod";
 
 /// What a node needs to check itself.
 pub struct Checks {
@@ -82,7 +83,7 @@ impl Checks {
             let cause = if let Check::Ingress { object, .. } = &check { self.why_closed(object).await } else { None };
             Some(format!("{name}: {error:#}{}", cause.map(|cause| format!(" ({cause})")).unwrap_or_default()))
         };
-        let checks = self.all(with_workloads).await?.into_iter().filter(|(name, _)| must_pass(name, passed));
+        let checks = self.all(with_workloads).await?.into_iter().filter(|(name, _)| passed.contains(name));
         let results = futures::stream::iter(checks).map(fails).buffered(PARALLEL_MAX);
 
         let failures: Vec<String> = results.filter_map(std::future::ready).collect().await;
@@ -163,13 +164,8 @@ impl Checks {
     }
 }
 
-/// What the former binary has not tried is taken to have worked, or the upgrade could stop all new pods unnoticed.
-fn must_pass(name: &str, passed: &BTreeSet<String>) -> bool {
-    passed.contains(name) || (name == ADMISSION && !passed.contains(ADMISSION_WAS_TRIED))
-}
-
 /// Creates a pod as a dry run. A policy or a webhook that rejects the pod has worked, and one that cannot be called has not.
-pub(crate) async fn admit_pod(client: &Client) -> Result<()> {
+async fn admit_pod(client: &Client) -> Result<()> {
     let pod = coracle_json::json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"generateName": "coracle-upgrade-"},
         "spec": {"containers": [{"name": "trial", "image": "localhost/coracle-upgrade:trial"}]},
@@ -227,13 +223,6 @@ mod tests {
     use coracle_json::json;
 
     use super::*;
-
-    #[test]
-    fn admission_must_work_unless_it_failed_before() {
-        let must = |passed: &[&str]| must_pass(ADMISSION, &passed.iter().map(|name| (*name).to_owned()).collect());
-        assert!(must(&[]) && must(&[ADMISSION_WAS_TRIED, ADMISSION]));
-        assert!(!must(&[ADMISSION_WAS_TRIED]));
-    }
 
     #[test]
     fn a_closed_ingress_has_its_cause() {

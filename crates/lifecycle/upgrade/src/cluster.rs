@@ -105,12 +105,9 @@ impl Cluster {
     pub async fn preflight(&self, step: &Step, generation: u64) -> Result<&'static str> {
         let Action::Replace(binary, file) = &step.action else { return Ok("needs no binary") };
         let remote = self.remote(&step.node);
-        let report = steady_report(&remote).await?.context("it is gone, or runs an earlier release")?;
+        let report = steady_report(&remote).await?;
         if report.running == *binary {
             return Ok("has begun its trial");
-        }
-        if !report.has_preflight {
-            return Ok("its release cannot check its settings: run its start command with --dry-run there");
         }
 
         if let Some(file) = file {
@@ -125,7 +122,7 @@ impl Cluster {
     pub async fn discard(&self, plan: &Plan) {
         let discard = async |step: &Step| {
             let remote = self.remote(&step.node);
-            let report = remote.report().await.ok()?.filter(|report| report.has_preflight)?;
+            let report = remote.report().await.ok()?;
             remote.send(&report, &Request::Discard, &[]).await.ok()
         };
         let calls =
@@ -138,7 +135,7 @@ impl Cluster {
     #[coracle_tasks::boxed(?Send)]
     pub async fn replace(&self, name: &str, binary: &Binary, file: Option<&Path>, generation: u64) -> Result<()> {
         let remote = self.remote(name);
-        let before = steady_report(&remote).await?.context("it is gone, or runs an earlier release")?;
+        let before = steady_report(&remote).await?;
         if before.running == *binary {
             return self.prove(&remote, binary).await;
         }
@@ -150,7 +147,7 @@ impl Cluster {
         // The node's restart can cut off its response.
         if let Err(error) = remote.send(&before, &Request::Try(attempt), &[]).await {
             let is_unchanged = |now: Report| now.nonce == before.nonce && now.phase == Phase::Running;
-            if error.is::<Rejected>() || remote.report().await.ok().flatten().is_some_and(is_unchanged) {
+            if error.is::<Rejected>() || remote.report().await.is_ok_and(is_unchanged) {
                 return Err(error);
             }
         }
@@ -166,7 +163,7 @@ impl Cluster {
         while started.elapsed() < self.options.timeout.saturating_add(RESTART_TIME_MAX) {
             tokio::time::sleep(POLL_INTERVAL).await;
             let report = match remote.report().await {
-                Ok(Some(report)) if report.phase != Phase::Restarting => report,
+                Ok(report) if report.phase != Phase::Restarting => report,
                 other => {
                     state =
                         other.err().map_or("it has not finished its start".to_owned(), |error| format!("{error:#}"));
@@ -230,8 +227,7 @@ impl Cluster {
         let state = match self.options.excluded_nodes.contains(&name) {
             true => State::Excluded,
             false => match steady_report(&self.remote(&name)).await {
-                Ok(Some(report)) => State::Known(Box::new(report)),
-                Ok(None) => State::Predates,
+                Ok(report) => State::Known(Box::new(report)),
                 Err(error) => State::Unknown(format!("{error:#}")),
             },
         };
@@ -259,10 +255,10 @@ impl Cluster {
 }
 
 /// Waits for a node that is restarting.
-async fn steady_report(remote: &Remote<'_>) -> Result<Option<Report>> {
+async fn steady_report(remote: &Remote<'_>) -> Result<Report> {
     let ask = async || {
         let report = remote.report().await?;
-        ensure!(report.as_ref().is_none_or(|report| report.phase != Phase::Restarting), "it is restarting");
+        ensure!(report.phase != Phase::Restarting, "it is restarting");
         Ok(report)
     };
     patiently(ask).await

@@ -8,12 +8,10 @@ use anyhow::{Context as _, Result, bail, ensure};
 use coracle_bootstrap::DataDir;
 use coracle_host::fs::{remove_all, same_file_system};
 use coracle_host::info::statfs;
-use coracle_host::lsm::is_selinux_enabled;
 use coracle_json::Value;
 use coracle_well_known::thresholds::IMAGE_FS_AVAILABLE;
 use tokio::runtime::Handle;
 
-use crate::checks::ADMISSION_WAS_TRIED;
 use crate::protocol::{Attempt, Binary, Phase, Report, Request, Role};
 use crate::record::{Dir, Record};
 use crate::signature::Signed;
@@ -137,26 +135,19 @@ impl Upgrader {
     }
 
     fn check(&self, record: &Record, run_pod: RunPod<'_>) -> Result<()> {
-        let attempt = record.attempt.as_ref();
-        // Release 0.4.0 starts no pod before a trial.
-        let needs_pod = record.passed.contains(NEW_POD) || attempt.is_some_and(Attempt::needs_pod);
-        if needs_pod && !self.has_run_pod.load(Ordering::Relaxed) {
+        if record.passed.contains(NEW_POD) && !self.has_run_pod.load(Ordering::Relaxed) {
             run_pod().context(NEW_POD)?;
             self.has_run_pod.store(true, Ordering::Relaxed);
         }
 
-        let with_workloads = attempt.is_some_and(|attempt| attempt.checks_workloads);
-        let mut passed = record.passed.clone();
-        if self.dir.admission_mark().exists() {
-            passed.insert(ADMISSION_WAS_TRIED.to_owned());
-        }
-        self.runtime.block_on(self.checks.repeat(&passed, with_workloads))
+        let with_workloads = record.attempt.as_ref().is_some_and(|attempt| attempt.checks_workloads);
+        self.runtime.block_on(self.checks.repeat(&record.passed, with_workloads))
     }
 
     fn begin_trial(&self, attempt: Attempt, running: &Binary, run_pod: RunPod<'_>) -> Result<()> {
         let mut passed = self.runtime.block_on(self.checks.passing(attempt.checks_workloads))?;
         // The nodes before this one may have taken long, and its files may have changed meanwhile.
-        if self.preflight(&attempt, run_pod)? && can_run_trial_pod(&attempt.binary.version, is_selinux_enabled()) {
+        if self.preflight(&attempt, run_pod)? {
             passed.insert(NEW_POD.to_owned());
         }
         self.dir.stage(&attempt)?;
@@ -214,21 +205,5 @@ impl Upgrader {
             install_room_bytes: install_dir.and_then(|dir| statfs(dir).ok()).map(|disk| disk.available),
             failure: record.failure.clone(),
         })
-    }
-}
-
-/// SELinux refuses the trial pod of release 0.5.0, which must not prevent a rollback to that release.
-fn can_run_trial_pod(release: &str, has_selinux: bool) -> bool {
-    !has_selinux || release != "0.5.0"
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_0_5_0_under_selinux_need_not_start_a_pod() {
-        assert!(!can_run_trial_pod("0.5.0", true));
-        assert!(can_run_trial_pod("0.5.0", false) && can_run_trial_pod("0.6.0", true));
     }
 }

@@ -1,24 +1,30 @@
 //! What a new binary checks in its dry run, while the old one still runs the cluster.
 //!
-//! The old release cannot know what the new one refuses, and the dry run is all that it asks of the new one.
+//! The old release cannot know what the new one refuses, and the dry run is all that it asks of the new one. It shows only
+//! the error of that run, so each check fails with its remedy.
+//!
+//! A check for an entry of the changelog's "What you must do" belongs in [`check_node`] or [`check_cluster`].
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use coracle_api_meta::{Gvr, ObjectExt as _, Value};
 use coracle_bootstrap::DataDir;
 use coracle_client::{Client, DynamicApi, ListParams};
 use coracle_plan_routes::{Kind, closing_problems, newly_refused};
+use coracle_well_known::names::AGENT;
+use coracle_well_known::release::OLDEST;
 use futures::StreamExt as _;
 use http::{HeaderMap, Request, header};
 
 use crate::binary;
-use crate::checks::{REQUEST_TIME_MAX, admit_pod};
+use crate::plan::too_old;
 use crate::protocol::printable;
 use crate::record::Dir;
 
 /// Those under which the releases of the Gateway API serve their kinds.
 const VERSIONS: [&str; 4] = ["v1", "v1beta1", "v1alpha3", "v1alpha2"];
 const PARALLEL_MAX: usize = 8;
-const SHOWN_MAX: usize = 3;
+const ROUTES_SHOWN_MAX: usize = 3;
+const PODS_SHOWN_MAX: usize = 10;
 /// The API server may cut a warning after this many characters.
 const WARNING_CHARS_MAX: usize = 256;
 
@@ -29,25 +35,36 @@ pub fn is_this_process(data_dir: &DataDir) -> bool {
     dir.received().is_some_and(|(digest, _)| dir.incoming(&digest).is_ok_and(|path| binary::is_running(&path)))
 }
 
-/// Returns whether an upgrade has ever restarted the node.
-pub fn follows_an_upgrade(data_dir: &DataDir) -> Result<bool> {
-    Ok(Dir::of(data_dir).load()?.attempt.is_some())
+/// Fails if the owner of this machine must do something before the upgrade. Each node calls it.
+pub fn check_node(data_dir: &DataDir) -> Result<()> {
+    // The added nodes of `up --nodes` restart with this one, and make no dry run of their own.
+    let added = data_dir.local_nodes().read_dir().into_iter().flatten().flatten().map(|it| DataDir::new(&it.path()));
+    let nodes = added.chain([data_dir.clone()]);
+    let pods = Vec::from_iter(nodes.flat_map(|node| coracle_runtime::pods_too_old(&node.node().join("runtime"))));
+    ensure!(
+        pods.is_empty(),
+        "recreate these pods, for example by draining the node, because a release before {OLDEST} has started them: {}",
+        shortened(pods, PODS_SHOWN_MAX)
+    );
+    Ok(())
 }
 
-/// Records whether a webhook keeps pods out already, which the trial must then not blame on this binary. Release 0.7.0 does not
-/// try that itself.
+/// Fails if the cluster's administrator must do something before the upgrade. Each control plane calls it.
 #[coracle_tasks::boxed(?Send)]
-pub async fn try_admission(data_dir: &DataDir, client: &Client) -> Result<()> {
-    let mark = Dir::of(data_dir).admission_mark();
-    match tokio::time::timeout(REQUEST_TIME_MAX, admit_pod(client)).await {
-        Ok(Ok(())) => Ok(coracle_host::fs::remove_all(&mark)?),
-        _ => Ok(coracle_bootstrap::write_private(&mark, b"")?),
+pub async fn check_cluster(client: &Client, serves_routes: bool) -> Result<()> {
+    // The command may be of the old release too, which accepts such nodes.
+    let api = DynamicApi::all(client, &Gvr::new("", "v1", "nodes"));
+    for node in api.list(&ListParams::default()).await.context("list the nodes")? {
+        if let Some(remedy) = node["metadata"]["annotations"][AGENT].as_str().and_then(too_old) {
+            bail!("node {}: {remedy}", node.name());
+        }
     }
+
+    if serves_routes { check_routes(client).await } else { Ok(()) }
 }
 
 /// Fails if this release would close a route or a listener that the cluster serves.
-#[coracle_tasks::boxed(?Send)]
-pub async fn check_routes(client: &Client) -> Result<()> {
+async fn check_routes(client: &Client) -> Result<()> {
     let classes = list(client, Kind::IngressClass).await?;
     let mut objects = classes.clone();
     for kind in Kind::ALL.into_iter().filter(|kind| kind.group() == coracle_plan_routes::GATEWAY_GROUP) {
@@ -64,14 +81,22 @@ pub async fn check_routes(client: &Client) -> Result<()> {
     let checks = futures::stream::iter(&ingresses).map(|ingress| newly_closed(client, ingress, &classes));
     refused.extend(checks.buffered(PARALLEL_MAX).collect::<Vec<_>>().await.into_iter().flatten());
 
-    let count = refused.len();
-    if count > SHOWN_MAX {
-        refused.truncate(SHOWN_MAX);
-        refused.push(format!("and {} more", count - SHOWN_MAX));
-    }
-    // The messages quote the objects' authors.
-    ensure!(count == 0, "correct or delete what it would stop serving: {}", printable(&refused.join("; ")));
+    ensure!(
+        refused.is_empty(),
+        "correct or delete what it would stop serving: {}",
+        shortened(refused, ROUTES_SHOWN_MAX)
+    );
     Ok(())
+}
+
+fn shortened(mut items: Vec<String>, shown_max: usize) -> String {
+    let count = items.len();
+    if count > shown_max {
+        items.truncate(shown_max);
+        items.push(format!("and {} more", count - shown_max));
+    }
+    // The items quote the objects' authors.
+    printable(&items.join("; "))
 }
 
 /// A kind without its CRD has no objects.

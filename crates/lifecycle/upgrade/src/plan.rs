@@ -3,14 +3,11 @@
 use std::path::PathBuf;
 
 use coracle_format::human_size;
+use coracle_well_known::release::{self, OLDEST, precedence};
 
 use crate::Offer;
-use crate::binary::precedence;
 use crate::intent::Intent;
 use crate::protocol::{Binary, Phase, Report, Role, printable};
-
-const PREDATES: &str = "its release has no `coracle upgrade`: on that machine, install the new package, or run \
-                        `sudo install FILE /usr/local/bin/coracle && sudo systemctl restart coracle`";
 
 pub(crate) struct Node {
     pub name: String,
@@ -22,8 +19,6 @@ pub(crate) struct Node {
 
 pub(crate) enum State {
     Known(Box<Report>),
-    /// It runs 0.3.0 or an earlier release.
-    Predates,
     /// It could not be asked, for this reason.
     Unknown(String),
     Excluded,
@@ -161,7 +156,21 @@ fn latest_generation(nodes: &[Node]) -> u64 {
     nodes.iter().filter_map(Node::report).map(|report| report.generation).max().unwrap_or(0)
 }
 
+/// Returns the remedy, if a node's release is too old to run beside this one.
+pub(crate) fn too_old(node_release: &str) -> Option<String> {
+    (!release::may_run(node_release)).then(|| {
+        format!(
+            "its release is older than {OLDEST}: upgrade the cluster to {OLDEST} first; if that machine is gone for good, \
+             delete its Node"
+        )
+    })
+}
+
 fn upgrade_action(node: &Node, offers: &[Offer]) -> Action {
+    if let Some(remedy) = too_old(&node.version) {
+        return Action::Blocked(remedy);
+    }
+
     let release = offers.first().and_then(|offer| precedence(&offer.binary.version));
     let holds_back = node.is_control_plane && precedence(&node.version) < release;
     let report = match &node.state {
@@ -170,8 +179,6 @@ fn upgrade_action(node: &Node, offers: &[Offer]) -> Action {
             return Action::Blocked("an older control plane cannot be excluded".to_owned());
         }
         State::Excluded => return Action::Keep("excluded"),
-        State::Predates if node.is_control_plane => return Action::Blocked(PREDATES.to_owned()),
-        State::Predates => return Action::Manual(PREDATES.to_owned()),
         State::Unknown(reason) => return unknown(reason),
     };
 
@@ -223,7 +230,7 @@ mod tests {
     use super::*;
 
     fn binary(minor: u32) -> Binary {
-        Binary { version: format!("0.{minor}.0"), sha256: minor.to_string(), bytes: 10 }
+        Binary { version: format!("1.{minor}.0"), sha256: minor.to_string(), bytes: 10 }
     }
 
     fn report(minor: u32) -> Report {
@@ -257,14 +264,14 @@ mod tests {
     #[test]
     fn each_state_has_its_action_on_a_control_plane_and_on_a_worker() {
         for (report, expected) in [
-            (report(4), "z:0.5.0 a:0.5.0"),
+            (report(4), "z:1.5.0 a:1.5.0"),
             (report(5), "z:keep a:keep"),
             (report(10), "z:blocked a:blocked"),
-            (Report { phase: Phase::OnTrial, ..report(5) }, "z:0.5.0 a:0.5.0"),
+            (Report { phase: Phase::OnTrial, ..report(5) }, "z:1.5.0 a:1.5.0"),
             (Report { phase: Phase::OnTrial, ..report(4) }, "z:blocked a:blocked"),
             (Report { architecture: "arm64".to_owned(), ..report(4) }, "z:blocked a:blocked"),
             (Report { data_room_bytes: 29, ..report(4) }, "z:blocked a:blocked"),
-            (Report { data_room_bytes: 20, install_room_bytes: Some(10), ..report(4) }, "z:0.5.0 a:0.5.0"),
+            (Report { data_room_bytes: 20, install_room_bytes: Some(10), ..report(4) }, "z:1.5.0 a:1.5.0"),
             (Report { install_room_bytes: Some(9), ..report(4) }, "z:blocked a:blocked"),
             (Report { role: Role::Manual(String::new()), ..report(4) }, "z:blocked a:manual"),
             (Report { role: Role::Manual(String::new()), ..report(5) }, "z:keep a:keep"),
@@ -277,9 +284,17 @@ mod tests {
         let both = |state: fn() -> State| {
             summary(&upgrade(["a", "z"].map(|name| Node { state: state(), ..node(name, report(3)) }).into()))
         };
-        assert_eq!(both(|| State::Predates), "z:blocked a:manual");
         assert_eq!(both(|| State::Excluded), "z:blocked a:keep");
         assert_eq!(both(|| State::Unknown(String::new())), "z:blocked a:blocked");
+    }
+
+    #[test]
+    fn a_node_that_is_too_old_stops_the_upgrade_even_if_it_is_excluded() {
+        let old = || Node { version: "0.7.0".to_owned(), ..node("a", report(4)) };
+        for node in [old(), Node { state: State::Excluded, ..old() }] {
+            let action = &upgrade(vec![node]).steps[0].action;
+            assert!(matches!(action, Action::Blocked(remedy) if remedy.contains(OLDEST)), "{action:?}");
+        }
     }
 
     #[test]
@@ -293,11 +308,11 @@ mod tests {
     #[test]
     fn a_rollback_takes_back_only_the_latest_upgrade() {
         for (control_plane, worker, expected) in [
-            (upgraded(5, 2), upgraded(5, 2), "a:0.4.0 z:0.4.0"),
-            (upgraded(5, 2), upgraded(4, 1), "a:keep z:0.4.0"),
+            (upgraded(5, 2), upgraded(5, 2), "a:1.4.0 z:1.4.0"),
+            (upgraded(5, 2), upgraded(4, 1), "a:keep z:1.4.0"),
             (Report { generation: 2, ..report(4) }, upgraded(4, 1), "a:keep z:keep"),
-            (upgraded(5, 2), report(5), "a:blocked z:0.4.0"),
-            (upgraded(5, 2), Report { phase: Phase::OnTrial, running: binary(4), ..upgraded(5, 2) }, "a:0.4.0 z:0.4.0"),
+            (upgraded(5, 2), report(5), "a:blocked z:1.4.0"),
+            (upgraded(5, 2), Report { phase: Phase::OnTrial, running: binary(4), ..upgraded(5, 2) }, "a:1.4.0 z:1.4.0"),
         ] {
             assert_eq!(
                 summary(&Plan::rollback(vec![node("z", control_plane), node("a", worker)], None, false)),
@@ -313,14 +328,14 @@ mod tests {
             (Some(Intent::new(None)), 2, "z:keep"),
             (Some(Intent::new(Some(3))), 2, "z:keep"),
             (None, 3, "z:keep"),
-            (Some(Intent::new(Some(1))), 2, "z:0.4.0"),
-            (repeated(upgraded(5, 2)), 2, "z:0.4.0"),
-            (repeated(report(4)), 2, "z:0.4.0"),
+            (Some(Intent::new(Some(1))), 2, "z:1.4.0"),
+            (repeated(upgraded(5, 2)), 2, "z:1.4.0"),
+            (repeated(report(4)), 2, "z:1.4.0"),
             (repeated(report(10)), 2, "z:keep"),
         ] {
             let nodes = || vec![node("z", Report { tried_generation, ..upgraded(5, 2) })];
             assert_eq!(summary(&Plan::rollback(nodes(), intent, false)), expected, "{intent:?}");
-            assert_eq!(summary(&Plan::rollback(nodes(), intent, true)), "z:0.4.0");
+            assert_eq!(summary(&Plan::rollback(nodes(), intent, true)), "z:1.4.0");
         }
     }
 }

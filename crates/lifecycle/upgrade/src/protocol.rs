@@ -11,7 +11,7 @@ pub(crate) const CHUNK_BYTES: u64 = 2 << 20;
 /// One build of Coracle.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Binary {
-    /// Its release, such as `0.3.0`.
+    /// Its release, such as `0.8.0`.
     pub version: String,
     /// The digest of the file, in hexadecimal.
     pub sha256: String,
@@ -65,9 +65,9 @@ pub(crate) struct Report {
     pub generation: u64,
     /// The number of the last upgrade that the node has tried.
     pub tried_generation: u64,
-    /// Whether the node knows [`Request::Preflight`] and [`Request::Discard`], which release 0.4.0 does not.
+    /// Always set. Without it, the command of release 0.8.0 would skip [`Request::Preflight`].
     pub has_preflight: bool,
-    /// The Kubernetes versions that the running binary serves. Release 0.4.0 names none.
+    /// The Kubernetes versions that the running binary serves.
     pub kubernetes_versions: Vec<String>,
     /// The digest and the length of a partial transfer.
     pub received: Option<(String, u64)>,

@@ -5,19 +5,14 @@ use coracle_api_meta::KubeVersion;
 use crate::plan::{Node, State};
 use crate::protocol::Phase;
 
-/// Returns whether a binary that names these versions serves one. Release 0.4.0 names none.
-pub(crate) fn serves(named: &[String], version: KubeVersion) -> bool {
-    if named.is_empty() { version == KubeVersion::UNRECORDED } else { named.contains(&version.to_string()) }
-}
-
 /// Returns a line for each node that stands in the way.
 pub(crate) fn obstacles(nodes: &[Node], version: KubeVersion) -> Vec<String> {
     let obstacle = |node: &Node| {
         let reason = match &node.state {
             State::Excluded => return None,
             State::Known(report) if report.phase != Phase::Running => "its upgrade is not complete".to_owned(),
-            State::Known(report) if serves(&report.kubernetes_versions, version) => return None,
-            State::Known(_) | State::Predates => format!("its binary does not serve {version}: upgrade that first"),
+            State::Known(report) if report.kubernetes_versions.contains(&version.to_string()) => return None,
+            State::Known(_) => format!("its binary does not serve {version}: upgrade that first"),
             State::Unknown(error) => format!("it does not respond: {error}"),
         };
         Some(format!("node {}: {reason}", node.name))
@@ -42,7 +37,7 @@ mod tests {
         };
         assert!(!blocks(known(Phase::Running, &["1.36", "1.37"]), "1.37"));
         assert!(blocks(known(Phase::OnTrial, &["1.36", "1.37"]), "1.37"), "it may yet go back");
-        assert!(blocks(known(Phase::Running, &[]), "1.37") && !blocks(known(Phase::Running, &[]), "1.36"));
+        assert!(blocks(known(Phase::Running, &["1.36"]), "1.37"));
         assert!(blocks(State::Unknown("timeout".to_owned()), "1.37") && !blocks(State::Excluded, "1.37"));
     }
 }

@@ -71,11 +71,6 @@ impl Dir {
         self.0.join("previous")
     }
 
-    /// Exists if no pod passed admission when the node last checked a new binary.
-    pub fn admission_mark(&self) -> PathBuf {
-        self.0.join("admission-failed")
-    }
-
     pub fn load(&self) -> Result<Record> {
         let path = self.0.join("record.json");
         let bytes = match std::fs::read(&path) {
@@ -145,7 +140,6 @@ impl Dir {
         if let Some((digest, _)) = self.received() {
             remove_all(&self.incoming(&digest)?)?;
         }
-        remove_all(&self.admission_mark())?;
         let _ = std::fs::remove_dir(&self.0);
         Ok(())
     }

@@ -32,8 +32,7 @@ pub(crate) struct Remote<'a> {
 }
 
 impl Remote<'_> {
-    /// Returns `None` if the node's release has no such route.
-    pub async fn report(&self) -> Result<Option<Report>> {
+    pub async fn report(&self) -> Result<Report> {
         self.post(Vec::new()).await
     }
 
@@ -42,16 +41,13 @@ impl Remote<'_> {
         let mut body = coracle_json::to_vec(&Signed::new(request, self.admin, self.name, &report.nonce)?)?;
         body.push(b'\n');
         body.extend_from_slice(payload);
-        self.post(body).await?.context("it is gone, or runs an earlier release")
+        self.post(body).await
     }
 
-    async fn post<T: DeserializeOwned>(&self, body: Vec<u8>) -> Result<Option<T>> {
+    async fn post<T: DeserializeOwned>(&self, body: Vec<u8>) -> Result<T> {
         let request = http::Request::post(format!("/api/v1/nodes/{}/proxy/upgrade", self.name)).body(body.into())?;
         let call = async {
-            let response = match self.client.send(request).await {
-                Err(error) if error.status().is_some_and(|status| status.code == 404) => return anyhow::Ok(None),
-                response => response.map_err(|error| anyhow!(printable(&error.with_causes())))?,
-            };
+            let response = self.client.send(request).await.map_err(|error| anyhow!(printable(&error.with_causes())))?;
             let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX)
                 .collect()
                 .await
@@ -60,7 +56,7 @@ impl Remote<'_> {
             let result = coracle_json::from_slice::<Result<T, String>>(&body.to_bytes())
                 .ok()
                 .context("its response is invalid")?;
-            result.map(Some).map_err(|message| anyhow::Error::msg(Rejected(printable(&message))))
+            result.map_err(|message| anyhow::Error::msg(Rejected(printable(&message))))
         };
         tokio::time::timeout(REQUEST_TIME_MAX, call).await.ok().context("it does not respond")?
     }

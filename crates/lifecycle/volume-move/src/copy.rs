@@ -27,8 +27,6 @@ pub(crate) struct Attempt {
     options: Options,
     /// The target is the original of a move that has turned back, so it is only compared.
     is_original: bool,
-    /// Both nodes are known to be newer than release 0.6.0.
-    has_drafts: bool,
     handover: Option<Handover>,
     upload: Option<Box<Upload>>,
 }
@@ -40,11 +38,8 @@ impl Attempt {
         let outline = disks::measure(client, &source)?;
         let (dir, path) = Disks::new(client, &record.to, record.options).place(volume, &outline)?;
 
-        let ends = [(&source.local.node, source.id()), (&record.to, VolumeId::Claim(dir.clone()))];
-        let has_drafts = ends.iter().all(|(node, id)| remote(client, node).probe(id).is_ok_and(|it| it.has_drafts));
-
         let attempt = Self::new(client, volume, record, Place { node: record.to.clone(), dir }, path);
-        Ok(Self { source, has_drafts, ..attempt })
+        Ok(Self { source, ..attempt })
     }
 
     /// Prepares the way back to the original of a move that has switched. Fails if its node does not respond.
@@ -64,7 +59,6 @@ impl Attempt {
             path,
             options: record.options,
             is_original: false,
-            has_drafts: false,
             handover: None,
             upload: None,
         }
@@ -76,7 +70,7 @@ impl Attempt {
         let open = || remote(&self.client, &self.source.local.node).hand_over(&self.source.group());
         let mut handover = self.handover.take().map_or_else(open, Ok)?;
 
-        upload.add(&mut self.while_wanted(&mut handover.early_pass(self.has_drafts)?))?;
+        upload.add(&mut self.while_wanted(&mut handover.early_pass()?))?;
         upload.sync()?;
 
         self.handover = Some(handover);
@@ -140,9 +134,8 @@ impl Attempt {
         // The pods are down, so both nodes walk their files at once.
         let target = remote(&self.client, &self.target.node);
         let id = VolumeId::Claim(self.target.dir.clone());
-        let outline = if self.has_drafts { Remote::digests } else { Remote::outline };
-        let copy = coracle_tasks::spawn_request_thread("outline", move || outline(&target, &id))?;
-        let source = outline(&remote(&self.client, &self.source.local.node), &self.source.id());
+        let copy = coracle_tasks::spawn_request_thread("outline", move || target.digests(&id))?;
+        let source = remote(&self.client, &self.source.local.node).digests(&self.source.id());
         let source = source.with_context(|| format!("read the volume of PVC {}", self.source.local.claim))?;
         let copy = copy.join().ok().context("reading the copy has panicked")??;
 

@@ -17,7 +17,6 @@ use crate::{DataDir, Error, Result, load_settings};
 pub const MESSAGE_BYTES_MAX: usize = 16 << 20;
 /// How long a node gets for its self-test, which gives each check half of that.
 const SELF_TEST_TIME_MAX: Duration = Duration::from_secs(20);
-const HEALTH_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// What a command asks of the node. All other work on images happens in the store itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,9 +30,9 @@ pub enum Request {
         #[serde(default)]
         credentials: Vec<Credentials>,
     },
-    /// Asks which loops and helper processes hang. A node of release 0.3.0 refuses it.
+    /// Asks which loops and helper processes hang. Only `coracle status` of release 0.8.0 sends it.
     Health,
-    /// Tries DNS, the Ingress proxy and the disk. A node of release 0.5.0 refuses it.
+    /// Tries DNS, the Ingress proxy and the disk.
     SelfTest,
 }
 
@@ -109,28 +108,14 @@ pub fn pull(data_dir: &DataDir, image: &str, credentials: &[Credentials]) -> Res
     }
 }
 
-/// Asks the node behind a control socket which of its loops and helper processes hang. Blocks.
-pub fn stuck(socket: &Path) -> std::io::Result<Option<String>> {
-    let stream = UnixStream::connect(socket)?;
-    stream.set_read_timeout(Some(HEALTH_TIME_MAX))?;
-    match exchange(stream, &Request::Health)? {
-        Response::Stuck(stuck) => Ok(stuck),
-        _ => Err(earlier_release()),
-    }
-}
-
 /// Has the node behind a control socket test itself. Blocks.
 pub fn self_test(socket: &Path) -> std::io::Result<Findings> {
     let stream = UnixStream::connect(socket)?;
     stream.set_read_timeout(Some(SELF_TEST_TIME_MAX))?;
     match exchange(stream, &Request::SelfTest)? {
         Response::Tested(findings) => Ok(findings),
-        _ => Err(earlier_release()),
+        _ => Err(std::io::Error::new(ErrorKind::Unsupported, "the process has no probes")),
     }
-}
-
-fn earlier_release() -> std::io::Error {
-    std::io::Error::new(ErrorKind::Unsupported, "the node runs an earlier release")
 }
 
 fn exchange(mut stream: UnixStream, request: &Request) -> std::io::Result<Response> {

@@ -28,7 +28,7 @@ pub(crate) enum Request {
     Hold(Forward),
     /// Replaces the forwards of `owner`, a path whose directory they do not outlast.
     Publish { owner: PathBuf, forwards: Vec<Forward> },
-    /// Opens a TCP connection from the host's network. A keeper of release 0.3.0 refuses it.
+    /// Opens a TCP connection from the host's network.
     Connect { host: String, port: u16, limit: Duration },
     /// Opens a netlink socket that shows the host's network. A keeper before release 0.8.0 refuses it.
     Inspect,

@@ -28,7 +28,7 @@ impl Tun {
     /// Attaches to the device, creating it if needed. Must be called inside a tokio runtime.
     pub fn open(name: &str) -> Result<Tun> {
         let file = coracle_host::tun::open(name).map_err(|error| Error::Invalid(error.to_string()))?;
-        if let Err(error) = coracle_host::tun::set_offloads(&file, true) {
+        if let Err(error) = coracle_host::tun::enable_offloads(&file) {
             tracing::info!(%error, name, "the tunnel reads one packet at a time");
         }
 
@@ -59,13 +59,6 @@ impl Tun {
     /// Passes on the packets that wait for more of their stream.
     pub fn flush(&mut self) {
         self.unsent.flush(|frame| write(self.file.get_ref(), frame));
-    }
-}
-
-impl Drop for Tun {
-    /// Release 0.3.0 may open the device next, and reads only ordinary packets.
-    fn drop(&mut self) {
-        let _ = coracle_host::tun::set_offloads(self.file.get_ref(), false);
     }
 }
 

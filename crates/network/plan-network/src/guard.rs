@@ -14,7 +14,7 @@ use ipnet::IpNet;
 use crate::service::{PortView, ServiceView};
 
 /// The ports of DNS, BGP, etcd and the API. A node may need them at addresses that it cannot list.
-pub const CLUSTER_PORTS: [(Proto, u16); 6] = [
+const CLUSTER_PORTS: [(Proto, u16); 6] = [
     (Proto::Tcp, ports::DNS),
     (Proto::Udp, ports::DNS),
     (Proto::Tcp, ports::BGP),

@@ -111,19 +111,6 @@ impl Listing {
         input(&self.chains, &Ruleset::default(), &jumps)
     }
 
-    /// The input that deletes our rules for the destinations that `is_stale` selects. A node port has no address.
-    pub fn deletions(&self, is_stale: &dyn Fn(Option<IpAddr>, Proto, u16) -> bool) -> String {
-        let mut commands = Vec::new();
-        for ((table, chain), rules) in self.chains.0.iter().filter(|_| self.is_ours) {
-            for rule in rules.iter().filter(|rule| !rule.ends_with("-j RETURN")) {
-                if destination(rule).is_some_and(|(address, protocol, port)| is_stale(address, protocol, port)) {
-                    commands.push((*table, format!("-D {chain} {rule}")));
-                }
-            }
-        }
-        input(&Ruleset::default(), &Ruleset::default(), &commands)
-    }
-
     /// The input that leads to `desired`. A chain is kept if it was `written` as desired and has all its rules.
     pub fn repair(mut self, written: &Ruleset, desired: &Ruleset) -> String {
         for (chain, listed) in &mut self.chains.0 {

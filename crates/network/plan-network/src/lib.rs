@@ -34,7 +34,7 @@ mod service;
 mod service_rules;
 
 pub use base::DESTINATION_MAPS;
-pub use guard::{CLUSTER_PORTS, Guard, Withheld};
+pub use guard::{Guard, Withheld};
 pub use memory::namespace_bytes_max;
 pub use name::ServiceName;
 pub use planner::{HealthCheck, Planner};

@@ -31,7 +31,6 @@ mod metrics;
 mod modes;
 mod rules;
 mod run;
-mod stale;
 mod status;
 
 pub use config::{Config, IPVS_SCHEDULERS};
@@ -39,4 +38,3 @@ pub use coracle_plan_network::Mode;
 pub use error::Error;
 pub use rules::Rules;
 pub use run::{preflight, reset, run, run_on, service_cidrs};
-pub use stale::remove_stale_redirects;

@@ -54,17 +54,6 @@ impl CgroupTree {
         systemd::set_slice(slice_of(path), &systemd::properties(limits, groups.is_v2(), weight))
     }
 
-    /// Gives a pod's cgroup the CPU weight of `cpu_shares`, if the cgroup exists and has another weight.
-    pub(crate) fn correct_weight(&self, path: &str, cpu_shares: u64) -> Result<()> {
-        let groups = Cgroups::discover()?;
-        let scale = WeightScale::Pod;
-        let current = groups.group(path)?.limits_on_scale(scale).cpu_shares;
-        if !groups.is_v2() || current == 0 || scale.weight(current) == scale.weight(cpu_shares) {
-            return Ok(());
-        }
-        self.apply(path, &Limits { cpu_shares, ..Limits::default() })
-    }
-
     /// Returns whether the pod has a cgroup in this tree.
     #[must_use]
     pub fn has_pod(&self, uid: &str) -> bool {

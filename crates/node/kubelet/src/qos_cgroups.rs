@@ -1,4 +1,4 @@
-//! Sets the CPU shares of the Burstable and BestEffort QoS cgroups, and corrects those of adopted pods.
+//! Sets the CPU shares of the Burstable and BestEffort QoS cgroups.
 //!
 //! BestEffort gets the minimum, and Burstable gets the sum of its pods' requests. Source: kubelet
 //! `qosContainerManagerImpl`.
@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use coracle_host::cgroup::Limits;
 use coracle_plan_pods::qos::{QosClass, qos_class};
-use coracle_plan_pods::resources::{cpu_shares, pod_requests, pod_resources, quantity};
+use coracle_plan_pods::resources::{cpu_shares, pod_requests, quantity};
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::cgroups::CgroupTree;
@@ -46,18 +46,6 @@ pub(crate) async fn run(ctx: Ctx) {
         }
         ctx.workers.changed().await;
         tokio::time::sleep(DEBOUNCE).await;
-    }
-}
-
-/// Release 0.7.0 and earlier gave pods the weights of containers, with which a large pod gets less CPU than it requests.
-///
-/// Only the pod's worker may call this, or it could undo a resize.
-pub(crate) async fn correct_weight(ctx: &Context, pod: &Pod) {
-    let tree = CgroupTree::of(&ctx.config);
-    let path = crate::sandbox::cgroup_parent(ctx, pod);
-    let shares = pod_resources(pod, &ctx.node.cgroups).cpu_shares;
-    if let Ok(Err(error)) = coracle_tasks::spawn_blocking(move || tree.correct_weight(&path, shares)).await {
-        coracle_tasks::warn_limited!(%error, "failed to correct the CPU weight of a pod");
     }
 }
 

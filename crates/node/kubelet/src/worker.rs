@@ -81,8 +81,6 @@ pub(crate) struct Worker {
     /// See [`Saved::parts`].
     saved_parts: usize,
     pub(crate) devices: crate::devices::PodDevices,
-    /// Whether the runtime has yet to say if an earlier kubelet has started the pod.
-    may_be_adopted: bool,
     volumes_stale: bool,
     volume_backoff: Backoff,
     /// The pod's `startTime` on the monotonic clock.
@@ -125,7 +123,6 @@ impl Worker {
             stops: Default::default(),
             saved_parts: 0,
             devices: Default::default(),
-            may_be_adopted: true,
             volumes_stale: true,
             volume_backoff: Backoff::new(VOLUME_BACKOFF.0, VOLUME_BACKOFF.1),
             active_since: None,
@@ -329,9 +326,6 @@ impl Worker {
         let retry = || Ok(Next::At(Some(seconds_from_now(RUNTIME_RETRY_SECONDS))));
         if self.runtime_is_down {
             return retry();
-        }
-        if std::mem::take(&mut self.may_be_adopted) && self.runtime.ready_sandbox().is_some() {
-            crate::qos_cgroups::correct_weight(&self.ctx, &self.pod).await;
         }
 
         if !self.termination.has_ended() {

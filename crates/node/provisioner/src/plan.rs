@@ -55,9 +55,9 @@ pub(crate) fn place(claim: &PersistentVolumeClaim, class: &StorageClass, nodes: 
     };
     match nodes.iter().find(|node| node.name() == selected) {
         None => Placement::Select(None),
-        Some(node) if directory_of(node).is_none() => Placement::Wait(format!(
-            "node {selected} runs another kubelet or an earlier release of Coracle: the volume is created once it is upgraded"
-        )),
+        Some(node) if directory_of(node).is_none() => {
+            Placement::Wait(format!("node {selected} runs another kubelet, which creates no local-path volumes"))
+        }
         Some(node) if !volume::allows(class, node) => {
             Placement::Wait(format!("the class does not allow node {selected}"))
         }

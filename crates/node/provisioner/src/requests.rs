@@ -16,7 +16,7 @@ use k8s_openapi::api::core::v1::Node;
 /// The annotation in which a node that serves requests names its volumes directory.
 pub const DIRECTORY_ANNOTATION: &str = names::VOLUMES_DIRECTORY;
 pub(crate) const RESULTS_ANNOTATION: &str = names::VOLUME_RESULTS;
-/// Begins a request for a named disk, so that a node of release 0.3.0 skips it and does not use its default disk.
+/// Begins a request for a named disk.
 const ON_DISK: &str = "on disk: ";
 const PATH_BYTES_MAX: usize = 3072;
 const ERROR_CHARS_MAX: usize = 400;

@@ -1,6 +1,6 @@
 //! Recovery after a restart, which adopts running pods and removes partially created ones, and reset.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use coracle_tasks::Task;
 use tokio::sync::mpsc;
 
 use crate::client::ShimClient;
-use crate::records::{Phase, SOCKET_FILE, SandboxRecord};
+use crate::records::{Directories, Phase, RECORD_FILE, SOCKET_FILE, SandboxRecord, load};
 use crate::runtime::{Container, Runtime, Sandbox, internal};
 use crate::sandbox::{is_netns_name, network_request};
 use crate::selinux::HeldLevel;
@@ -22,6 +22,16 @@ use crate::{apparmor, propagation};
 const ABANDONED: &str = ".gone";
 /// How long one shim that hangs delays the start of the node.
 const ADOPTION_WAIT_MAX: Duration = Duration::from_secs(20);
+
+/// Returns `NAMESPACE/NAME` of each running pod that this release would not adopt, because too old a release has started it.
+/// `data_dir` is that of a [`crate::Config`], whose runtime may be running. Changes nothing.
+#[must_use]
+pub fn pods_too_old(data_dir: &Path) -> Vec<String> {
+    let dirs = Directories { data: data_dir.to_owned(), run: PathBuf::new() };
+    let entries = std::fs::read_dir(dirs.sandboxes()).into_iter().flatten().flatten();
+    let records = entries.filter_map(|entry| load::<SandboxRecord>(&entry.path().join(RECORD_FILE)));
+    records.filter(SandboxRecord::is_too_old).map(|record| record.pod_name()).collect()
+}
 
 /// Lists the network namespaces that have the `netns_prefix` of a [`crate::Config`].
 fn netns_of(prefix: &str) -> impl Iterator<Item = PathBuf> + use<> {
@@ -99,6 +109,9 @@ impl Runtime {
         self.state().levels.extend(level);
 
         let shim = self.connect_shim(&id).ok();
+        if shim.is_some() && record.is_too_old() {
+            tracing::warn!(object = record.pod_name(), "restarting a pod whose release is too old to be adopted");
+        }
         let was_ready = record.phase == Phase::Ready;
         let sandbox = Sandbox { record, shim: shim.clone(), lifecycle_lock: Arc::default() };
         self.state().sandboxes.insert(id.clone(), sandbox);

@@ -445,17 +445,12 @@ impl Runtime {
     }
 }
 
-/// Gives the root directory to the root user of the pod's user namespace, and creates one mount point per layer, which shims
-/// of an earlier release expect.
+/// Gives the root directory to the root user of the pod's user namespace, and creates the mount point for the layers.
 fn prepare_user_namespace_dirs(spec: &ContainerSpec) -> coracle_host::Result<()> {
     let Some(map) = &spec.users else { return Ok(()) };
     let upper = std::fs::File::open(&spec.upper).context(|| format!("open {}", spec.upper.display()))?;
     host_fs::chown(&upper, map.uid(0), map.gid(0))?;
-    for number in 0..spec.layers.len() {
-        let mount_point = spec.lower.join(number.to_string());
-        std::fs::create_dir_all(&mount_point).context(|| format!("create {}", mount_point.display()))?;
-    }
-    Ok(())
+    std::fs::create_dir_all(&spec.lower).context(|| format!("create {}", spec.lower.display()))
 }
 
 /// Overwrites the fields that `update` sets.

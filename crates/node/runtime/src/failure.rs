@@ -31,16 +31,6 @@ impl Failure {
         let Self { cause, message } = error.into();
         Self { cause, message: format!("{operation}: {message}") }
     }
-
-    /// Takes the response of a shim. One of release 0.3.0 or earlier sends no cause, and is still asked for execs.
-    pub(crate) fn of_shim(message: String, cause: Option<Cause>) -> Self {
-        let cause = cause.unwrap_or_else(|| {
-            let is_program = message.starts_with("exec: ") || message.starts_with("exec ");
-            let is_missing = message.ends_with("no such file or directory") || message.ends_with("not found in $PATH");
-            if is_program { Cause::Program(if is_missing { libc::ENOENT } else { libc::EACCES }) } else { Cause::Other }
-        });
-        Self { cause, message }
-    }
 }
 
 impl From<String> for Failure {
@@ -65,29 +55,5 @@ impl From<coracle_cri::Error> for Failure {
     fn from(error: coracle_cri::Error) -> Self {
         let is_invalid = matches!(error, coracle_cri::Error::InvalidArgument(_));
         Self { cause: if is_invalid { Cause::Invalid } else { Cause::Other }, message: error.to_string() }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::spec::{Response, ShimMessage};
-
-    #[test]
-    fn the_text_counts_only_if_the_shim_sends_no_cause() {
-        for (text, field, expected) in [
-            ("exec: x: executable file not found in $PATH", "", Cause::Program(libc::ENOENT)),
-            ("exec /x: exec format error", "", Cause::Program(libc::EACCES)),
-            ("chdir: no such file or directory", "", Cause::Other),
-            ("exec /x: no such file or directory", r#","cause":{"Setup":28}"#, Cause::Setup(libc::ENOSPC)),
-        ] {
-            let json = format!(r#"{{"Answer":{{"id":0,"answer":{{"Failed":"{text}"}}{field}}}}}"#);
-            let Ok(ShimMessage::Response { response: Response::Failed(text), cause, .. }) =
-                coracle_json::from_str(&json)
-            else {
-                panic!("{json}")
-            };
-            assert_eq!(Failure::of_shim(text, cause).cause, expected, "{json}");
-        }
     }
 }

@@ -51,7 +51,7 @@ pub fn terminate_shims(shim_cgroups: &[String], timeout: Duration) -> Result<usi
     for path in shim_cgroups {
         for pid in cgroups.group(path)?.pids() {
             // Opened before the check, so that a reused PID is never signalled.
-            if let Some(pidfd) = process::pidfd(pid).ok().filter(|_| is_terminable_shim(pid)) {
+            if let Some(pidfd) = process::pidfd(pid).ok().filter(|_| is_shim(pid)) {
                 process::pidfd_kill(&pidfd, libc::SIGTERM)?;
                 shims.push(pidfd);
             }
@@ -61,12 +61,8 @@ pub fn terminate_shims(shim_cgroups: &[String], timeout: Duration) -> Result<usi
     Ok(shims.iter().filter(|pidfd| !exits_before(pidfd, deadline)).count())
 }
 
-/// Shims of earlier releases ignore SIGTERM instead of blocking it for a signalfd; waiting for them would be pointless.
-fn is_terminable_shim(pid: i32) -> bool {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
-    let blocked = field("SigBlk:").and_then(|mask| u64::from_str_radix(mask, 16).ok());
-    field("Name:") == Some(PROCESS_NAME) && blocked.is_some_and(|mask| mask & (1 << (libc::SIGTERM - 1)) != 0)
+fn is_shim(pid: i32) -> bool {
+    std::fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name.trim_end() == PROCESS_NAME)
 }
 
 fn exits_before(pidfd: &OwnedFd, deadline: Instant) -> bool {

@@ -30,10 +30,9 @@ pub fn pod_containers(data_dir: &Path) -> Result<Vec<PodContainer>> {
     };
     let describe = |record: ContainerRecord| {
         let sandbox = load::<SandboxRecord>(&dirs.sandbox(&record.sandbox_id).join(RECORD_FILE));
-        let metadata = sandbox.map(|sandbox| sandbox.config.metadata);
         let mounted = record.config.mounts.iter().filter_map(|mount| mount.image.clone());
         PodContainer {
-            pod: metadata.map(|pod| format!("{}/{}", pod.namespace, pod.name)).unwrap_or_default(),
+            pod: sandbox.map(|sandbox| sandbox.pod_name()).unwrap_or_default(),
             is_live: dirs.run_state(&record.id).finished_at == 0,
             image_ids: std::iter::once(record.image_id).chain(mounted).collect(),
             layers: record.layers,

@@ -55,7 +55,7 @@ mod ulimits;
 mod unrecorded;
 mod users;
 
-pub use adopt::remove_leftovers;
+pub use adopt::{pods_too_old, remove_leftovers};
 pub use host_shutdown::{is_host_shutting_down, terminate_shims};
 pub use image_users::{PodContainer, pod_containers};
 pub use refused_files::refused_files;

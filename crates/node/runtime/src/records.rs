@@ -40,13 +40,28 @@ pub(crate) struct SandboxRecord {
     /// `None` if SELinux does not confine the pod.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub selinux: Option<coracle_selinux::Labels>,
-    /// Whether the shim knows `Call::Discard`. One of 0.5.0 would close the connection.
+    /// The release that has started the shim. Releases up to 0.8.0 did not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub release: Option<String>,
+    /// Set since release 0.6.0, whose shim has the calls of 0.8.0. Release 0.8.0 reads it after a rollback.
     #[serde(default)]
     pub shim_discards: bool,
 }
 
 impl SandboxRecord {
-    /// Returns the cgroup of the sandbox's own process. A sandbox that 0.5.0 has started has neither.
+    /// Returns whether it runs, with a shim that is too old to be adopted.
+    pub fn is_too_old(&self) -> bool {
+        let unrecorded = if self.shim_discards { "0.8.0" } else { "0.5.0" };
+        self.phase == Phase::Ready
+            && !coracle_well_known::release::may_run(self.release.as_deref().unwrap_or(unrecorded))
+    }
+
+    /// Returns `NAMESPACE/NAME`.
+    pub fn pod_name(&self) -> String {
+        format!("{}/{}", self.config.metadata.namespace, self.config.metadata.name)
+    }
+
+    /// Returns the cgroup of the sandbox's own process.
     pub fn cgroup(&self) -> String {
         format!("{}/{}", self.config.linux.cgroup_parent.trim_end_matches('/'), self.id)
     }

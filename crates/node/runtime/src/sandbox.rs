@@ -53,6 +53,7 @@ impl Runtime {
             phase: Phase::Creating,
             netns: (!host_network).then(|| netns::path_of(&netns_name(&self.config.netns_prefix, &id))),
             ips: Vec::new(),
+            release: Some(env!("CARGO_PKG_VERSION").to_owned()),
             shim_discards: true,
         };
         match self.create_sandbox(record.clone()).await {
@@ -405,8 +406,9 @@ impl Runtime {
 
     pub(crate) fn sandbox_status(sandbox: &Sandbox) -> PodSandboxStatus {
         let record = &sandbox.record;
-        // A sandbox without a shim cannot start containers, even while it is still being stopped.
-        let ready = record.phase == Phase::Ready && sandbox.shim.is_some();
+        // A sandbox without a shim cannot start containers, even while it is still being stopped. The kubelet replaces
+        // one that is too old, and its containers get their grace period.
+        let ready = record.phase == Phase::Ready && sandbox.shim.is_some() && !record.is_too_old();
         PodSandboxStatus {
             id: record.id.clone(),
             metadata: record.config.metadata.clone(),

@@ -236,7 +236,7 @@ impl Default for StopSpec {
 pub(crate) struct ProcessSpec {
     pub arguments: Vec<String>,
     pub environment: Vec<String>,
-    /// The exact entries of `environment` that are not UTF-8. Shims of 0.3.0 ignore this field.
+    /// The exact entries of `environment` that are not UTF-8.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub binary_environment: Vec<Vec<u8>>,
     pub working_dir: String,
@@ -477,7 +477,7 @@ pub(crate) enum ShimMessage {
         id: u64,
         #[serde(rename = "answer")]
         response: Response,
-        /// Why a start or an exec has failed. Earlier releases neither send nor read it.
+        /// Why a start or an exec has failed.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         cause: Option<Cause>,
     },

@@ -196,9 +196,6 @@ impl Runtime {
         }
 
         let container = self.container(id)?;
-        if !self.sandbox(&container.record.sandbox_id)?.record.shim_discards {
-            return Err(Error::Unimplemented("an earlier release has started the pod: recreate it".into()));
-        }
         into_result(self.shim_of(&container)?.call_with(Call::Discard, &outputs).await?.0)
     }
 

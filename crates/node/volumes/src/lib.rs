@@ -32,5 +32,5 @@ pub use removal::{Hidden, remove_volume_dir};
 pub use space::Space;
 pub use transfer::{
     Download, EARLY_PASSES, FROZEN_TIME_MAX, Freezer, Group, Handover, Inventory, MESSAGE_BYTES_MAX, Message,
-    Participant, Pause, Probe, Remote, Server, Transport, UNSUPPORTED_RELEASE, Upload,
+    Participant, Pause, Probe, Remote, Server, Transport, Upload,
 };

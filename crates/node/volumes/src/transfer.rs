@@ -33,9 +33,6 @@ use crate::VolumeId;
 /// How long the users of a volume may stay frozen, unless the client chooses another time.
 pub const FROZEN_TIME_MAX: Duration = Duration::from_secs(600);
 
-/// Says why a node cannot take part in a transfer or a backup.
-pub const UNSUPPORTED_RELEASE: &str = "it runs a Coracle older than 0.6.0: upgrade it";
-
 /// Carries requests to the [`Server`] of one node. It may lose or cut a message, but must change none, which TLS ensures.
 pub trait Transport: Send + Sync {
     /// Returns the response, of which it reads at most [`MESSAGE_BYTES_MAX`]. It must time out, and may be called on any
@@ -102,7 +99,7 @@ pub struct Probe {
     /// Whether the files of a removed volume are being deleted there.
     #[serde(default)]
     pub is_freeing: bool,
-    /// Whether the node sends and receives drafts, and has [`Remote::digests`]. Release 0.6.0 does not.
+    /// Always set. Without it, release 0.8.0 would move the volume with a longer last pass.
     #[serde(default)]
     pub has_drafts: bool,
 }

@@ -130,14 +130,10 @@ impl Options {
         let listen = forward.as_ref().map_or(listen, |held| held.address);
         let config = checked.into_config(self, init, &data_dir, settings, listen);
         config.check_start().await?;
-        let admin = || crate::commands::token::admin_client(&data_dir);
-        coracle_supervisor::release_steps::check(&data_dir, init.is_some(), &admin).await?;
         if coracle_upgrade::offered::is_this_process(&data_dir) {
-            coracle_upgrade::offered::try_admission(&data_dir, &admin()?).await?;
-            let serves_routes = !self.disable.has_ingress();
-            if serves_routes {
-                coracle_upgrade::offered::check_routes(&admin()?).await?;
-            }
+            let admin = crate::commands::token::admin_client(&data_dir)?;
+            coracle_upgrade::offered::check_cluster(&admin, !self.disable.has_ingress()).await?;
+            coracle_upgrade::offered::check_node(&data_dir)?;
         }
 
         // A start logs this warning, but a dry run has no log.

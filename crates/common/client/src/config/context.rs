@@ -32,11 +32,10 @@ impl Kubeconfig {
         }
 
         let user = Entry::find(&self.users, &user, "user", dir)?;
-        let has_unsent_credentials = ["token", "tokenFile", "username"].iter().any(|key| user.text(key).is_some());
-        if has_unsent_credentials {
+        if ["token", "tokenFile", "username"].iter().any(|key| user.text(key).is_some()) {
             tracing::warn!("the credentials of a kubeconfig are not sent, because its server is an http:// URL");
         }
-        Ok(ClientConfig { headers: user.impersonation()?, has_unsent_credentials, ..config })
+        Ok(ClientConfig { headers: user.impersonation()?, ..config })
     }
 
     /// Returns the credentials of a user, without a server. Fails if they would have to come from a plugin.

@@ -46,7 +46,7 @@ pub enum WeightScale {
 impl WeightScale {
     /// Converts shares (2 to 262144) to a weight (1 to 10000).
     #[must_use]
-    pub fn weight(self, shares: u64) -> u64 {
+    fn weight(self, shares: u64) -> u64 {
         match self {
             Self::Container => weight_of_shares(shares),
             // Source: kubelet `getCPUWeight`.

@@ -321,7 +321,6 @@ pub(crate) async fn validate(attempt: &Attempt<'_>, object: &Value) -> Result<()
     policies::validate_expressions(attempt, object)?;
     params::check(attempt, object)?;
     routes::admit(attempt, object)?;
-    version::check_joining_control_plane(attempt, object)?;
     devices::check(attempt, object).await?;
     if attempt.operation == Operation::Delete {
         // Mutating webhooks can reject a deletion too.

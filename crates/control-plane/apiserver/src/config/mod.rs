@@ -248,16 +248,6 @@ pub struct AccessConfig {
     pub admission: Admission,
 }
 
-impl AccessConfig {
-    /// Returns the webhooks whose servers come from kubeconfigs, each with its purpose.
-    pub fn webhooks(&self) -> Vec<(&'static str, &ClientConfig)> {
-        let mut all = Vec::from_iter(self.authorization.webhooks().map(|server| ("authorization", server)));
-        all.extend(self.token_webhook.iter().map(|webhook| ("authentication", &webhook.server)));
-        all.extend(self.admission.image_policy.iter().map(|policy| ("image policy", &policy.server)));
-        all
-    }
-}
-
 /// The kubelet to connect to.
 #[derive(Debug, Clone)]
 pub struct NodeTarget {

@@ -10,7 +10,6 @@ const EXPECTED: &str = "\
 pod 28 90000 100000 67108864
 container 76 90000 100000 67108864
 OOM score of a critical pod -997
-weight after a restart of the kubelet 28
 OOM kill of the whole container
 ";
 

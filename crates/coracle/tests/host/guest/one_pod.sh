@@ -42,14 +42,6 @@ echo "pod $(limits "$pod")"
 echo "container $(limits "$container")"
 echo "OOM score of a critical pod $(cat "/proc/$pid/oom_score_adj")"
 
-# Release 0.7.0 gave the pod the weight of its container.
-kill $kubelet
-wait $kubelet
-cat "$container/cpu.weight" >"$pod/cpu.weight"
-start_kubelet
-soon grep -vxf "$container/cpu.weight" "$pod/cpu.weight"
-echo "weight after a restart of the kubelet $(cat "$pod/cpu.weight")"
-
 echo >/root/shared/grow
 soon test ! -e "/proc/$pid"
 [ -e /root/shared/survived ] || echo 'OOM kill of the whole container'

@@ -44,7 +44,7 @@ pub fn previous_deb() -> Result<PathBuf> {
 
 fn previous() -> PathBuf {
     let named = std::env::var_os("CORACLE_LATEST_RELEASE");
-    Path::new(WORKSPACE).join(named.unwrap_or_else(|| "target/0.7.0/coracle".into()))
+    Path::new(WORKSPACE).join(named.unwrap_or_else(|| "target/0.8.0/coracle".into()))
 }
 
 fn existing(path: &Path) -> Result<PathBuf> {

@@ -6,7 +6,7 @@
 #include <unistd.h>
 
 int main(int argc, char **argv) {
-    if (argc > 1 && (!strcmp(argv[1], "version") || !strcmp(argv[1], "upgrade")))
+    if (argc > 1 && !strcmp(argv[1], "version"))
         execv(REAL, argv);
 #ifndef STRICT
     if (!strcmp(argv[argc - 1], "--dry-run"))

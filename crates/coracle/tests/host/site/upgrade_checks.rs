@@ -33,7 +33,6 @@ fn scenario(host: &mut Host, old: &Path) -> Result<()> {
 
     host.sh("cp bin/coracle good; echo >>good")?;
     a_trial_waits_for_new_problems_only(host)?;
-    host.sh(&format!("echo '{DEAD_WEBHOOK}' >dead-webhook.json"))?;
     host.sh(include_str!("upgrade_offered.sh"))?;
     host.sh("mount -t tmpfs -o size=4k tmpfs data/backups")?;
     host.fails("coracle upgrade --kubernetes-version 1.37 --dry-run", "the backup would fail")?;

@@ -112,9 +112,6 @@ fn raises_a_running_cluster_and_restarts_no_pod() {
     let output = upgrade(&cluster, &["1.37"]);
     assert!(output.contains("Wrote the backup") && output.contains("now has Kubernetes 1.37"), "{output}");
     assert!(upgrade(&cluster, &["1.36"]).contains("cannot be lowered"));
-    let old_node = "apiVersion: v1\nkind: Node\nmetadata: {name: old, annotations: {coracle.local/agent: 0.4.0}}";
-    let (_, output) = kubectl.with_input(&["create", "--validate=false", "-f", "-"], old_node);
-    assert!(output.contains("Coracle 0.4.0 does not serve"), "a control plane of that release can join: {output}");
     kubectl.wait(
         "nodes",
         ".items[0].status.nodeInfo['kubeletVersion','runningInUserNamespace']",

@@ -33,7 +33,6 @@ pub(crate) enum Request {
         seconds: Option<i64>,
     },
     Signal(i32),
-    /// The monitor of an earlier release closes the connection instead.
     Change(Box<Change>),
 }
 

@@ -25,11 +25,6 @@ impl NetworkConfig {
         (!names.is_empty()).then(|| format!("these options have no effect: {}", names.join(", ")))
     }
 
-    /// Returns whether a monitor of release 0.3.0 would connect a container wrongly.
-    pub(crate) fn needs_current_monitor(&self) -> bool {
-        self.macvlan || self.isolates() || [BRIDGE_NAME, INTERFACE_PREFIX].iter().any(|key| self.option(key).is_some())
-    }
-
     pub(super) fn mtu(&self) -> Option<u32> {
         self.option(MTU)?.parse().ok()
     }

@@ -417,12 +417,10 @@ mod tests {
     }
 
     #[test]
-    fn a_node_must_run_release_0_6_0_and_reports_missing_volumes() -> Result<()> {
-        let of_0_5_0 = r#""volumeBytes":1,"missing":["pv-b_shop_b"],"images":[],"containerVolumes":{"Ok":[]}"#;
-        let refusal = Survey::parse(&format!("{{{of_0_5_0}}}")).expect_err("too old").to_string();
-        assert_eq!(refusal, "it runs a Coracle older than 0.6.0: upgrade it");
-
-        let survey = Survey::parse(&format!(r#"{{{of_0_5_0},"canPause":true}}"#))?;
+    fn a_node_reports_missing_volumes() -> Result<()> {
+        let sent =
+            r#"{"volumeBytes":1,"missing":["pv-b_shop_b"],"images":[],"containerVolumes":{"Ok":[]},"canPause":true}"#;
+        let survey: Survey = coracle_json::from_str(sent)?;
         let volumes = ["a", "b"].map(|claim| LocalVolume::of(&volume(claim, "one")).expect("local"));
         let mut plan = Plan::default();
         plan.add_claims("one", &volumes, &survey, &[]);

@@ -62,7 +62,7 @@ pub(crate) fn call_slow(
 
 pub(crate) fn survey(client: &Client, node: &str, dirs: Vec<String>) -> anyhow::Result<Survey> {
     let response = call_slow(client, node, &Request::Survey { dirs }, SURVEY_TIME_MAX)?;
-    Survey::parse(&io::read_to_string(response.take(SURVEY_BYTES_MAX))?)
+    Ok(coracle_json::from_str(&io::read_to_string(response.take(SURVEY_BYTES_MAX))?)?)
 }
 
 fn path_of(node: &str) -> String {
@@ -82,7 +82,7 @@ fn post(client: &Client, node: &str, body: Vec<u8>) -> io::Result<Response<Body>
     Err(io::Error::new(io::ErrorKind::NotConnected, reason))
 }
 
-/// Sends each message as a request until the node offers a stream, which release 0.6.0 does not.
+/// Sends each message as a request until the node offers a stream.
 struct NodeProxy {
     client: Client,
     node: String,

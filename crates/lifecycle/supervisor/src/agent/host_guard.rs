@@ -4,11 +4,9 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 use coracle_bootstrap::{ClusterSettings, DataDir};
-use coracle_host_net::Kernel;
+use coracle_instance::Names;
 use coracle_instance::cluster_network::ClusterNetwork;
-use coracle_instance::{HostNames, Names};
 use coracle_network::{Network, OpenToPods, Proto};
-use coracle_nft::Family;
 use coracle_well_known::ports;
 
 use crate::AgentOptions;
@@ -46,45 +44,6 @@ pub(crate) fn host_and_port(text: &str, default_port: u16) -> Option<(String, u1
     }
     let uri: http::Uri = text.parse().ok()?;
     Some((uri.host()?.to_owned(), uri.port_u16().unwrap_or(default_port)))
-}
-
-/// Exists while the rules in the kernel are those of a release that guards the cluster's ports.
-fn guarded_marker(names: &HostNames) -> PathBuf {
-    names.run_dir.join("ports-guarded")
-}
-
-/// Removes the rules of an earlier release that would keep this start from reaching etcd or the API.
-pub(crate) async fn remove_stale_redirects(
-    settings: &ClusterSettings,
-    options: &AgentOptions,
-    etcd_servers: &[String],
-) {
-    let host = HostNames::of(&settings.instance);
-    if !settings.begun || !host.run_dir.exists() || guarded_marker(&host).exists() {
-        return;
-    }
-    let remove = async {
-        let config = proxy_config(settings, options, &Names::of(settings)?, etcd_servers)?;
-        let kernel = Kernel::new()?;
-        let is_reserved = |_: Option<std::net::IpAddr>, protocol: Proto, port: u16| {
-            config.reserved_ports.contains(&(protocol, port)) && !config.redirectable_ports.contains(&port)
-        };
-        for family in [Family::Ip, Family::Ip6] {
-            kernel
-                .delete_destinations(family, &host.network_table, &coracle_network::HOST_PORT_MAPS, &is_reserved)
-                .await?;
-        }
-        anyhow::Ok(coracle_proxy::remove_stale_redirects(&config, &kernel).await?)
-    };
-    if let Err(error) = remove.await {
-        tracing::warn!("failed to check the Service rules of the previous release: {error:#}");
-    }
-}
-
-/// Records that no later start needs [`remove_stale_redirects`].
-pub(crate) fn mark_guarded(names: &HostNames) {
-    // Without the marker, the next start only repeats the work.
-    let _ = std::fs::write(guarded_marker(names), "");
 }
 
 /// Exists once the node has run with the host's firewall guarding it against pods.

@@ -2,6 +2,7 @@
 
 mod conntrack;
 mod container;
+mod destinations;
 mod expr;
 pub(crate) mod firewall;
 mod links;
@@ -10,7 +11,6 @@ pub(crate) mod peer_routes;
 mod pod;
 mod port_guard;
 mod shaping;
-mod stale;
 mod tables;
 mod tunnels;
 mod wireguard;

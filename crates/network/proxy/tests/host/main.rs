@@ -194,7 +194,6 @@ in_every_mode!(
     unanswered_tcp_flows_move_off_a_dead_node,
     dual_stack_services,
     a_program_of_the_host_keeps_its_port,
-    stale_rules_for_the_clusters_ports_are_removed,
     a_node_port_works_or_refuses_at_once,
     a_stray_segment_resets_no_connection,
     udp_flows_are_translated_after_a_repair,
@@ -309,20 +308,6 @@ fn a_program_of_the_host_keeps_its_port(fixture: &Fixture) {
         fixture.proxy(vec![(web(), slices)]);
         assert_eq!(replies(), ["host"; 2], "neither redirected nor refused");
     }
-}
-
-fn stale_rules_for_the_clusters_ports_are_removed(fixture: &Fixture) {
-    let ports = json!([{"name": "http", "port": 2379}, {"name": "no-endpoints", "port": 2380}]);
-    let web = service("web", "10.96.0.1", json!({"externalIPs": [HOST], "ports": ports}));
-    fixture.proxy(vec![(web, vec![slice("web", http(), &[0])])]);
-    [2379, 2380].into_iter().for_each(|port| fixture.host.serve_tcp(port, "etcd"));
-    let replies = || [2379, 2380].map(|port| fixture.host.call_tcp(&format!("{HOST}:{port}")).starts_with("etcd"));
-    assert_eq!(replies(), [false; 2]);
-    fixture.host.block_on(async || {
-        coracle_proxy::remove_stale_redirects(&config(), &Kernel::new().expect("netlink")).await.expect("removed");
-    });
-    assert_eq!(replies(), [true; 2]);
-    assert_eq!(fixture.pods[1].call_tcp("10.96.0.1:2379"), "pod0 10.244.0.3", "the ClusterIP still works");
 }
 
 fn session_affinity_keeps_a_client_at_one_endpoint(fixture: &Fixture) {

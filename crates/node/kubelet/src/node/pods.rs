@@ -146,7 +146,7 @@ impl PodManager {
             let unchanged =
                 former.iter().find(|(_, known)| known.digest == manifest.digest).map(|(uid, _)| uid.clone());
             let unchanged = unchanged.and_then(|uid| former.remove(&uid));
-            let manifest = unchanged.unwrap_or_else(|| manifest.adopt(|uid| self.found.contains_key(uid)));
+            let manifest = unchanged.unwrap_or(manifest);
             self.terminate_if_outdated(&manifest);
             self.manifests.insert(manifest.pod.uid().to_owned(), manifest);
         }
@@ -168,7 +168,7 @@ impl PodManager {
     fn terminate_if_outdated(&mut self, manifest: &Manifest) {
         let uid = manifest.pod.uid();
         let started_from = self.found.get(uid).and_then(|found| found.manifest_digest.as_deref());
-        if started_from.is_some_and(|digest| !manifest.has_digest(digest))
+        if started_from.is_some_and(|digest| digest != manifest.digest)
             && let Some(found) = self.found.remove(uid)
         {
             self.terminate_orphan(uid.to_owned(), found);

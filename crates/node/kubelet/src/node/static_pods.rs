@@ -48,25 +48,6 @@ pub(super) struct Manifest {
     pub pod: Arc<Pod>,
     /// Identifies the pod's fields. Comments, blank lines and the order of keys do not count.
     pub digest: String,
-    /// Identifies the file's text, from which releases up to 0.4.0 took the UID.
-    text_digest: String,
-}
-
-impl Manifest {
-    /// Keeps the UID under which an earlier release has started the pod, if it `runs`, so that an upgrade restarts nothing.
-    pub(super) fn adopt(mut self, runs: impl Fn(&str) -> bool) -> Self {
-        if self.pod.uid() == self.digest && runs(&self.text_digest) {
-            let meta = &mut Arc::make_mut(&mut self.pod).metadata;
-            meta.uid = Some(self.text_digest.clone());
-            meta.annotations.get_or_insert_default().insert(HASH.to_owned(), self.text_digest.clone());
-        }
-        self
-    }
-
-    /// Returns whether this release or an earlier one gives the manifest that digest.
-    pub(super) fn has_digest(&self, digest: &str) -> bool {
-        digest == self.digest || digest == self.text_digest
-    }
 }
 
 /// Returns whether `mirror` is the mirror pod of this static pod.
@@ -218,9 +199,7 @@ fn read_file(path: &Path, node_name: &str) -> Result<Manifest, String> {
     }
 
     let pod = Pod::from_value(&value).map_err(|error| error.to_string())?;
-    // Earlier releases hashed a UTF-8 file with its byte order mark.
-    let text_digest = digest_of(str::from_utf8(&bytes).unwrap_or(&text), path, node_name);
-    Ok(Manifest { pod: Arc::new(pod), digest, text_digest })
+    Ok(Manifest { pod: Arc::new(pod), digest })
 }
 
 /// Rejects a pod that could not run without the API server.
@@ -413,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn the_uid_follows_the_fields_unless_an_earlier_release_has_started_the_pod() {
+    fn the_uid_follows_the_fields() {
         let file = tempfile::NamedTempFile::new().expect("create file");
         let read = |text: &str| {
             std::fs::write(&file, text).expect("write");
@@ -425,9 +404,6 @@ mod tests {
         let reformatted = read("# A comment.\nspec: {containers: [{image: i, name: c}]}\n\nmetadata: {name: a}\n");
         assert_eq!(reformatted.pod.uid(), first.pod.uid());
         assert_ne!(read(&text.replace("image: i", "image: j")).pod.uid(), first.pod.uid());
-
-        let former = digest_of(text, file.path(), "n1");
-        assert_eq!(first.adopt(|uid| uid == former).pod.uid(), former);
     }
 
     #[test]

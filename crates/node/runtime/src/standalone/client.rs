@@ -215,7 +215,9 @@ impl Shim {
     /// Makes a call that starts a process.
     fn launch(&mut self, call: Call, descriptors: &[BorrowedFd<'_>]) -> std::result::Result<Reply, Failure> {
         match self.request(call, descriptors)? {
-            Reply { response: Response::Failed(message), cause, .. } => Err(Failure::of_shim(message, cause)),
+            Reply { response: Response::Failed(message), cause, .. } => {
+                Err(Failure { cause: cause.unwrap_or(crate::failure::Cause::Other), message })
+            }
             reply => Ok(reply),
         }
     }

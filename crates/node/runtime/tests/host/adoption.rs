@@ -30,6 +30,37 @@ async fn adopts_containers_and_keeps_exit_codes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sandbox_of_too_old_a_release_is_named_and_left_to_the_kubelet() {
+    let mut fixture = Fixture::new().await;
+    let pod = fixture.pod("old").await;
+    let container = fixture.start(&pod, "main", "exec sleep 1000").await;
+    let data_dir = fixture.dir.path().join("runtime");
+    let record = data_dir.join("sandboxes").join(&pod.id).join("record.json");
+    let written = std::fs::read_to_string(&record).unwrap();
+    let own = concat!(r#""release":""#, env!("CARGO_PKG_VERSION"), r#"","shim_discards":true"#);
+    assert!(written.contains(own), "{written}");
+
+    for (fields, is_adopted) in [
+        // As release 0.8.0 and release 0.5.0 wrote it.
+        (r#""shim_discards":true"#, true),
+        (r#""shim_discards":false"#, false),
+        (r#""release":"0.7.0","shim_discards":true"#, false),
+    ] {
+        std::fs::write(&record, written.replace(own, fields)).unwrap();
+        assert_eq!(coracle_runtime::pods_too_old(&data_dir).is_empty(), is_adopted, "{fields}");
+
+        fixture.restart().await;
+        let state = fixture.runtime.pod_sandbox_status(&pod.id).await.unwrap().state;
+        assert_eq!(state == SandboxState::Ready, is_adopted, "{fields}");
+        assert_eq!(fixture.status(&container).await.state, ContainerState::Running);
+    }
+
+    fixture.runtime.stop_pod_sandbox(&pod.id).await.unwrap();
+    assert_eq!(coracle_runtime::pods_too_old(&data_dir), [""; 0]);
+    fixture.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killed_shim_stops_its_pod() {
     let mut fixture = Fixture::new().await;
     let pod = fixture.pod("lost").await;

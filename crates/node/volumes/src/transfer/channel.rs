@@ -58,13 +58,9 @@ impl Peer {
     }
 
     fn call_once(&self, action: &Action, chunk: &Arc<Vec<u8>>) -> io::Result<Reply> {
-        let request = Request { session: self.session.clone(), action: action.clone(), reads_version_2: true };
+        let request = Request { session: self.session.clone(), action: action.clone() };
         let request = message::encode(&request, chunk.clone())?;
         let received = self.transport.call(&request)?;
-        // That is how a node responds to a mark that it does not know.
-        if received.starts_with(&wire::FAILURE.to_le_bytes()) {
-            return Err(io::Error::new(ErrorKind::Unsupported, super::UNSUPPORTED_RELEASE));
-        }
 
         let mut chunk = message::verified(received).ok_or_else(|| invalid("a response is damaged"))?;
         let response = message::get_json(&mut chunk, HEADER_BYTES_MAX)?;
@@ -81,7 +77,7 @@ impl Peer {
         let mut failing_since = None;
         loop {
             match self.call_once(action, chunk) {
-                Err(error) if error.kind() != ErrorKind::Unsupported => {
+                Err(error) => {
                     if failing_since.get_or_insert_with(Instant::now).elapsed() > time_max {
                         return Err(io::Error::new(ErrorKind::NotConnected, error));
                     }

@@ -11,6 +11,7 @@ use crate::tree::Source;
 use crate::wire::{self, Chunks, invalid};
 
 /// What the client asks for. The response to `LAST` begins with a byte that says whether a pass follows.
+/// Release 0.8.0 asks for this in place of a draft, after a probe has failed.
 const EARLY: u8 = 1;
 const LAST: u8 = 2;
 const DRAFT: u8 = 3;
@@ -23,9 +24,8 @@ pub struct Handover(pub(super) Channel);
 
 impl Handover {
     /// Returns what has changed since the pass before. The volume may be in use.
-    /// A draft shortens the last pass, and needs [`super::Probe::has_drafts`] on both nodes.
-    pub fn early_pass(&mut self, is_draft: bool) -> io::Result<impl Read> {
-        self.ask(if is_draft { DRAFT } else { EARLY })?;
+    pub fn early_pass(&mut self) -> io::Result<impl Read> {
+        self.ask(DRAFT)?;
         Ok(Chunks::new(&mut self.0))
     }
 

@@ -1,9 +1,6 @@
 //! The requests and responses of a transfer: a mark, a header in JSON, a chunk, and a trailer.
 //!
 //! The trailer is the length of all before it, which shows a cut. TLS has checked each byte already.
-//!
-//! Releases 0.6.0 and 0.7.0 open a session with an older mark and a SHA-256 as the trailer, and continue in the form of
-//! the response. That request is only a header, which shows a cut by itself.
 
 use std::io::{self, Cursor, ErrorKind};
 use std::sync::Arc;
@@ -21,7 +18,6 @@ pub(super) const HEADER_BYTES_MAX: usize = 512 << 10;
 pub const MESSAGE_BYTES_MAX: usize = 3 << 20;
 const TRAILER_BYTES: usize = 32;
 const MARK: &[u8] = b"coracle volumes 2\n";
-const OLDER_OPEN_MARK: &[u8] = b"coracle volumes 1\n";
 
 /// In the input of [`Job::Receive`].
 pub(super) const PASS: u8 = 1;
@@ -56,9 +52,6 @@ impl Message {
 pub(super) struct Request {
     pub session: String,
     pub action: Action,
-    /// Without it, a node of release 0.6.0 or 0.7.0 would respond with the older mark.
-    #[serde(default, rename = "readsVersion2")]
-    pub reads_version_2: bool,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -88,7 +81,7 @@ pub(super) enum Job {
     Probe(VolumeId),
     /// Writes an `Outline`.
     Outline(VolumeId),
-    /// Writes an `Outline` without needs. Release 0.6.0 does not know it.
+    /// Writes an `Outline` without needs.
     Digests(VolumeId),
     /// Writes the passes of one volume, each when it is asked to. See `handover`.
     HandOver(Group),
@@ -162,17 +155,13 @@ pub(super) fn encode(header: &impl Serialize, chunk: Arc<Vec<u8>>) -> io::Result
 }
 
 pub(super) fn has_mark(message: &[u8]) -> bool {
-    message.starts_with(MARK) || message.starts_with(OLDER_OPEN_MARK)
+    message.starts_with(MARK)
 }
 
 /// Returns the header and the chunk together, or `None` if the message is damaged.
 pub(super) fn verified(mut message: Vec<u8>) -> Option<Cursor<Vec<u8>>> {
     let (content, trailer) = message.split_last_chunk::<TRAILER_BYTES>()?;
-    let is_whole = match content.strip_prefix(OLDER_OPEN_MARK) {
-        Some(mut rest) => get_json::<Request>(&mut rest, HEADER_BYTES_MAX).is_ok() && rest.is_empty(),
-        None => content.starts_with(MARK) && trailer_of(content.len()) == trailer,
-    };
-    if !is_whole {
+    if !content.starts_with(MARK) || trailer_of(content.len()) != trailer {
         return None;
     }
 

@@ -39,7 +39,7 @@ impl Remote {
         self.ask(Job::Outline(id.clone()))
     }
 
-    /// Like [`Self::outline`] without the needs, which is faster. See [`Probe::has_drafts`].
+    /// Like [`Self::outline`] without the needs, which is faster.
     pub fn digests(&self, id: &VolumeId) -> io::Result<Outline> {
         self.ask(Job::Digests(id.clone()))
     }

@@ -111,18 +111,6 @@ fn a_volume_whose_pod_keeps_starting_is_not_committed() -> io::Result<()> {
 }
 
 #[test]
-fn a_node_of_an_older_release_is_recognized() {
-    struct Older;
-    impl Transport for Older {
-        fn call(&self, _: &Message) -> io::Result<Vec<u8>> {
-            let mut response = Vec::new();
-            wire::put_failure(&mut response, "the request is of a newer Coracle").map(|()| response)
-        }
-    }
-    assert_eq!(Remote::new(Arc::new(Older)).inventory().expect_err("older").kind(), ErrorKind::Unsupported);
-}
-
-#[test]
 fn a_volume_is_handed_over_only_once_its_pod_is_gone() -> io::Result<()> {
     let (volumes, from) = Node::start(0)?;
     let (_, to) = Node::start(0)?;
@@ -132,7 +120,7 @@ fn a_volume_is_handed_over_only_once_its_pod_is_gone() -> io::Result<()> {
 
     let mut upload = Box::new(to.upload(&data())?);
     let mut handover = from.hand_over(&Group::new(vec![data()], Vec::new()))?;
-    upload.add(&mut handover.early_pass(to.probe(&data())?.has_drafts)?)?;
+    upload.add(&mut handover.early_pass()?)?;
     upload.sync()?;
     assert!(handover.last_pass()?.is_none());
 
@@ -174,40 +162,6 @@ fn a_download_keeps_its_volume_from_being_removed() -> io::Result<()> {
     assert!(removal.is_some_and(|result| result.is_err()) && scan.usage().is_some());
     node.remove(&data())?;
     wait_for_entries(&volumes.claims_dir, 0)
-}
-
-#[test]
-fn a_client_of_release_0_7_0_opens_a_session() -> io::Result<()> {
-    let header = br#"{"session":"a","action":{"open":"inventory"},"readsVersion2":true}"#;
-    let request = [b"coracle volumes 1\n", &(header.len() as u32).to_le_bytes()[..], header, &[7; 32]].concat();
-    let dir = tempfile::tempdir()?;
-    let server = Server::new(Volumes::in_data_dir(dir.path()));
-
-    for cut_bytes in [1, 40, 0] {
-        let sent = request[..request.len() - cut_bytes].to_vec();
-        assert!(Server::understands(&sent));
-        let response = server.respond(sent, Box::new(Pod { log: PathBuf::new(), starts: 0 }))?;
-
-        let mut content = message::verified(response.to_vec()).expect("whole");
-        match message::get_json(&mut content, HEADER_BYTES_MAX)? {
-            Response::Done => assert_eq!(cut_bytes, 0),
-            other => assert!(matches!(other, Response::Damaged) && cut_bytes > 0, "{other:?}"),
-        }
-    }
-    Ok(())
-}
-
-#[test]
-fn a_node_that_does_not_know_the_mark_is_named_as_too_old() {
-    struct Old;
-    impl Transport for Old {
-        fn call(&self, _: &Message) -> io::Result<Vec<u8>> {
-            let mut response = Vec::new();
-            crate::wire::put_failure(&mut response, "the request is of a newer Coracle").map(|()| response)
-        }
-    }
-
-    assert_eq!(Remote::new(Arc::new(Old)).inventory().expect_err("too old").to_string(), UNSUPPORTED_RELEASE);
 }
 
 /// Returns a participant whose early pass is in the new volume.

@@ -43,7 +43,7 @@ struct Judge {
 
 impl Judge {
     fn run(&mut self, rng: &mut Rng) -> Result<()> {
-        self.busy_pods_share_the_cpu_after_an_upgrade()?;
+        self.busy_pods_share_the_cpu()?;
         self.start(&pods::examples())?;
         // This resize does not fit. The next pod makes upstream's kubelet weight the QoS classes at once.
         self.nodes.resize("small", &json!({"requests": {"cpu": "750m"}}))?;
@@ -59,19 +59,9 @@ impl Judge {
         Ok(())
     }
 
-    fn busy_pods_share_the_cpu_after_an_upgrade(&mut self) -> Result<()> {
+    fn busy_pods_share_the_cpu(&mut self) -> Result<()> {
         self.start(&BUSY.map(|(name, millicores)| (name.to_owned(), pods::busy(millicores))))?;
-
-        // As in release 0.7.0, each pod gets the weight of its container. The comparison must notice.
-        self.nodes.run("systemctl stop coracle")?;
-        for (name, _) in BUSY {
-            let container = self.nodes.cgroup_of("ours", &format!("{name}/main"))?;
-            self.nodes.run(&format!("cat {container}/cpu.weight >{container}/../cpu.weight"))?;
-        }
-        let found = self.differences()?;
-        ensure!(found.iter().any(|line| line == "+large: cpu.weight 76"), "the wrong weight passes: {found:#?}");
-        self.nodes.run("systemctl start coracle")?;
-        self.compare("Coracle has started on the weights of 0.7.0")?;
+        self.compare("busy pods have started")?;
 
         for side in SIDES {
             self.check_shares(side)?;

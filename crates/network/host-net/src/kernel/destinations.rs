@@ -1,8 +1,8 @@
-//! Lists and deletes elements of a table that another process has filled, and whose contents are therefore unknown.
+//! Lists the elements of a table that another process has filled, and whose contents are therefore unknown.
 
 use std::net::IpAddr;
 
-use coracle_nft::{Change, Family, Proto, Value};
+use coracle_nft::{Family, Proto};
 
 use super::{Kernel, tables};
 use crate::Result;
@@ -12,36 +12,8 @@ use crate::error::Context as _;
 type Destination = (Option<IpAddr>, Proto, u16);
 
 impl Kernel {
-    /// Deletes the destinations that `is_stale` selects from sets whose keys are a protocol and a port, optionally after
-    /// an address. A missing table or set is skipped. Returns how many were deleted.
-    pub async fn delete_destinations(
-        &self,
-        family: Family,
-        table: &str,
-        sets: &[&str],
-        is_stale: &(dyn Fn(Option<IpAddr>, Proto, u16) -> bool + Sync),
-    ) -> Result<usize> {
-        let mut changes = Vec::new();
-        let mut count = 0;
-        for (set, destinations) in self.destinations(family, table, sets).await? {
-            let mut keys = Vec::new();
-            for (address, protocol, port) in destinations {
-                if is_stale(address, protocol, port) {
-                    let rest = [Value::Proto(protocol), Value::Port(port)];
-                    keys.push(address.map(Value::Address).into_iter().chain(rest).collect());
-                }
-            }
-            count += keys.len();
-            changes.extend((!keys.is_empty()).then_some(Change::DeleteElements { set, keys }));
-        }
-
-        if changes.is_empty() {
-            return Ok(0);
-        }
-        tables::apply(&self.nftables, family, table, &changes).await.map(|()| count)
-    }
-
-    /// Returns the name and the keys of each such set that exists.
+    /// Returns the name and the keys of each of these sets that exists. A key is a protocol and a port, optionally after an
+    /// address.
     pub async fn destinations(
         &self,
         family: Family,
