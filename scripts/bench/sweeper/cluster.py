@@ -80,6 +80,7 @@ class Cluster(Machine):
         self.execute(f"openssl req -new {key} -subj /CN=a -out request.pem".split())
         request = base64.b64encode(Path("request.pem").read_bytes()).decode()
         spec = {"request": request, "signerName": "example.test/signer", "usages": ["client auth"]}
+        write("role.json", [manifest("rbac.authorization.k8s.io/v1", "Role", "reconciled")])
         write("request.json", [manifest("certificates.k8s.io/v1", "CertificateSigningRequest", "new", spec=spec)])
 
         script = f"yes {LINE} | head -n {self.sizes['lines']}; exec sleep 1000000"

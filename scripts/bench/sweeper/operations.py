@@ -245,6 +245,7 @@ CLUSTER = [
     own("node drain sim-00001 --dry-run", "objects"),
     *(op(f"kubectl certificate {verb} new", before=REQUEST, after=REMOVE_REQUEST) for verb in ["approve", "deny"]),
     *(op(f"kubectl {step}") for step in ["auth can-i get pods", "auth whoami", "explain pod.spec", "cluster-info"]),
+    op("kubectl auth reconcile -f role.json"),
     op("kubectl cluster-info dump --namespaces shop", "objects", is_slow=True),
     *(op(f"kubectl {step}") for step in ["api-versions", "api-resources", "version", "completion bash", "options"]),
     op("kubectl plugin list", codes=(0, 1)),

@@ -221,7 +221,7 @@ pub async fn run(mut options: Options, matches: &ArgMatches) -> Result<ExitCode>
     crate::commands::up::prepare_process(&options.log, true)?;
     let mut signals = Signals::new()?;
     let data_dir = DataDir::new(&crate::flags::values::absolute(&options.data_dir)?);
-    options.agent.read_kubelet_config(matches)?;
+    options.agent.read_kubelet_config(matches, &data_dir)?;
     let config = options.worker_config(&data_dir)?;
     options.kubeconfig.as_deref().map_or(Ok(()), coracle_bootstrap::check_kubeconfig)?;
     let is_member = coracle_join::is_member(&data_dir, options.node_name.as_deref())?;

@@ -56,6 +56,7 @@ pub struct Options {
 }
 
 pub async fn run(options: Options) -> Result<ExitCode> {
+    refuse_kubeadm_command(&options.files)?;
     let data_dir = options.location.data_dir(coracle_instance::is_root())?;
     let settings = coracle_upgrade::Options {
         excluded_nodes: options.exclude_nodes.clone(),
@@ -80,6 +81,18 @@ pub async fn run(options: Options) -> Result<ExitCode> {
         cluster.discard(&plan).await;
     }
     result.map(|()| conclude(&plan, &options))
+}
+
+/// A command of `kubeadm upgrade` would be taken for the name of a missing file.
+fn refuse_kubeadm_command(files: &[PathBuf]) -> Result<()> {
+    let missing = files.first().filter(|file| !file.exists()).and_then(|file| file.to_str());
+    if let Some(command @ ("plan" | "apply" | "node" | "diff")) = missing {
+        bail!(
+            "only kubeadm has `upgrade {command}`: `coracle upgrade FILE` gives all nodes a new binary, `coracle upgrade \
+             --kubernetes-version VERSION` raises the version of Kubernetes, and with --dry-run both only print their plan"
+        );
+    }
+    Ok(())
 }
 
 /// Whatever fails here, a rollback then knows that this command has changed nothing.

@@ -42,8 +42,10 @@ pub struct AgentFlags {
 
 impl AgentFlags {
     /// Adds the fields of `--kubelet-config` to the flags, which were parsed from `matches`.
-    pub fn read_kubelet_config(&mut self, matches: &ArgMatches) -> Result<()> {
-        self.kubelet.read_file(matches)?.iter().for_each(|warning| complain!("coracle: warning: {warning}"));
+    pub fn read_kubelet_config(&mut self, matches: &ArgMatches, data_dir: &DataDir) -> Result<()> {
+        for warning in self.kubelet.read_file(matches)?.into_iter().chain(self.kubelet.unread_file(data_dir)) {
+            complain!("coracle: warning: {warning}");
+        }
         Ok(())
     }
 

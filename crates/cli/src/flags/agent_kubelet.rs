@@ -91,6 +91,14 @@ impl AgentKubeletFlags {
         Ok(file.warnings)
     }
 
+    /// Returns a warning if the node has a file at kubeadm's `/var/lib/kubelet/config.yaml`, which the flags do not name.
+    pub fn unread_file(&self, data_dir: &DataDir) -> Option<String> {
+        let file = coracle_instance::reservations::kubelet_dir(data_dir).join("config.yaml").canonicalize().ok()?;
+        let is_read =
+            self.own.kubelet_config.as_ref().is_some_and(|path| path.canonicalize().is_ok_and(|it| it == file));
+        (!is_read).then(|| format!("{} is not read: to use it, name it with --kubelet-config", file.display()))
+    }
+
     /// Like [`KubeletSettingsFlags::config`], with the TLS settings.
     pub fn config(&self, data_dir: &DataDir) -> Result<NodeConfig> {
         let mut config = self.settings.config(data_dir)?;

@@ -39,6 +39,22 @@ pub fn provider() -> Arc<CryptoProvider> {
     Arc::clone(&PROVIDER)
 }
 
+/// Returns why no client can use TLS 1.2, if the provider has suites for that version and none fits the server's key.
+#[must_use]
+pub fn tls12_obstacle(provider: &CryptoProvider, identity: &rustls::sign::CertifiedKey) -> Option<String> {
+    let algorithm = identity.key.algorithm();
+    let suites = Vec::from_iter(provider.cipher_suites.iter().filter(|suite| suite.tls13().is_none()));
+    if suites.is_empty() || suites.iter().any(|suite| suite.usable_for_signature_algorithm(algorithm)) {
+        return None;
+    }
+
+    let family = if algorithm == rustls::SignatureAlgorithm::RSA { "RSA" } else { "ECDSA" };
+    Some(format!(
+        "no client can connect with TLS 1.2, because none of the chosen cipher suites fits the certificate's {algorithm:?} \
+         key: add TLS_ECDHE_{family}_WITH_AES_128_GCM_SHA256"
+    ))
+}
+
 /// Begins a configuration for TLS 1.2 and 1.3. The caller adds its certificate, or none.
 #[must_use]
 pub fn client(trust: Trust) -> ConfigBuilder<ClientConfig, WantsClientCert> {

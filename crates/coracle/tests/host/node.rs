@@ -244,11 +244,11 @@ fn check_kubelet_authorization(cluster: &Cluster) {
 fn check_collector(cluster: &Cluster) {
     load_image(cluster);
     let script = "echo hello; until cat /var/log/pods/default_gather_*/main/0.log /var/log/containers/gather_default_main-*.log; \
-                  do sleep 1; done; ls /kubelet/plugins /kubelet/plugins_registry /kubelet/pods/*/volumes";
+                  do sleep 1; done; ls /kubelet/plugins /kubelet/plugins_registry /kubelet/pods/*/volumes /host/var/lib/kubelet/pods";
     let volumes = "restartPolicy: Never, volumes: [{name: log, hostPath: {path: /var/log}}, \
-                   {name: kubelet, hostPath: {path: /var/lib/kubelet, type: Directory}}]";
-    let mounts =
-        "volumeMounts: [{name: log, mountPath: /var/log, readOnly: true}, {name: kubelet, mountPath: /kubelet}]";
+                   {name: kubelet, hostPath: {path: /var/lib/kubelet, type: Directory}}, {name: root, hostPath: {path: /}}]";
+    let mounts = "volumeMounts: [{name: log, mountPath: /var/log, readOnly: true}, {name: kubelet, mountPath: /kubelet}, \
+                  {name: root, mountPath: /host, readOnly: true}]";
     cluster.kubectl("default").apply(&pod("gather", script, volumes, mounts));
     wait(cluster, "pod/gather", ".status.phase", "Succeeded");
     let _ = cluster.kubectl("default").ok(&["delete", "pod/gather"]);

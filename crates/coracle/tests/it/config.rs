@@ -66,6 +66,15 @@ fn a_dry_run_tries_the_key_on_the_store(dir: &TestDir) -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_command_of_kubeadm_upgrade_names_its_counterpart() {
+    let (succeeded, output) = TestDir::new().coracle("upgrade plan");
+    assert!(
+        !succeeded && output.contains("only kubeadm has `upgrade plan`") && output.contains("--dry-run"),
+        "{output}"
+    );
+}
+
+#[test]
 fn a_start_that_drops_a_protection_says_so() {
     let dir = TestDir::new();
     drop(dir.start_with(&dir.path("data"), &["--anonymous-auth=false"]));

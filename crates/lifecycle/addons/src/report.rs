@@ -70,7 +70,8 @@ impl Reporter {
     /// Returns the warning for whoever writes this ConfigMap.
     #[must_use]
     pub fn config_map_warning(&self, namespace: &str, name: &str) -> Option<String> {
-        coracle_plan_addons::coredns_warning(namespace, name).filter(|_| locked(&self.0).serves_dns)
+        let coredns = coracle_plan_addons::coredns_warning(namespace, name).filter(|_| locked(&self.0).serves_dns);
+        coredns.or_else(|| coracle_plan_addons::kubeadm_warning(namespace, name))
     }
 
     /// Also logs the warnings that are new.

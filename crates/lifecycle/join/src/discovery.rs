@@ -29,7 +29,10 @@ pub async fn discover(server: &str, token: &BootstrapToken, ca_hashes: &[String]
     let info = loop {
         let fetched = tokio::time::timeout(timeout, ClusterInfo::fetch(&unverified)).await;
         let info = fetched.map_err(Into::into).and_then(|info| info).with_context(|| {
-            format!("{server} does not publish its cluster-info: check that it is a Coracle control plane that allows anonymous requests")
+            format!(
+                "{server} does not publish its cluster-info: check that it is a Coracle control plane; if it refuses anonymous \
+                 requests, join with --discovery-file, which takes a kubeconfig with the cluster's address and CA"
+            )
         })?;
         if info.is_signed_with(token) || Instant::now() > deadline {
             break info;

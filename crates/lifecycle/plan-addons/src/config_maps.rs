@@ -29,6 +29,17 @@ const DOMAIN_KEY: &str = "clusterDomain";
 /// The field manager of the API server's own objects.
 const SERVER_MANAGER: &str = "coracle";
 
+/// Returns the warning for whoever writes one of kubeadm's ConfigMaps.
+#[must_use]
+pub fn kubeadm_warning(namespace: &str, name: &str) -> Option<String> {
+    (namespace == SYSTEM && [KUBEADM, KUBELET].contains(&name)).then(|| {
+        format!(
+            "Coracle does not read ConfigMap {SYSTEM}/{name}, which is only for `kubeadm join` and add-ons: to change a \
+             setting, edit /etc/coracle/config.yaml on each machine, and restart Coracle"
+        )
+    })
+}
+
 pub(crate) fn identity(cluster: &Cluster, view: &mut View<'_>) -> Read<()> {
     if cluster.has_own_user {
         let key = CONFIG_MAP.named(SYSTEM, IDENTITY_CONFIG_MAP);

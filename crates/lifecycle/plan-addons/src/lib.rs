@@ -33,6 +33,7 @@ use coracle_json::Value;
 pub use self::attempts::{Attempts, Outcome};
 pub use self::config_maps::{
     IDENTITY_CONFIG_MAP, MIRRORS_KEY, MIRRORS_SOURCE_KEY, OWN_USER, SCHEDULER_CONFIG_MAP, SCHEDULER_PROFILES_KEY,
+    kubeadm_warning,
 };
 pub use self::dns::coredns_warning;
 pub use self::key::{Key, Resource};

@@ -70,6 +70,7 @@ pub async fn start(
     scope: &Scope,
 ) -> Result<Option<watch::Receiver<Vec<String>>>> {
     let Config { data_dir, storage, address, .. } = *config;
+    check_no_misplaced_data(data_dir)?;
     if StackedMember::load(data_dir)?.is_none() && !storage.stacked {
         ensure!(storage.etcd_binary.is_none(), "--etcd-binary needs --stacked-etcd");
         return Ok(None);
@@ -210,10 +211,28 @@ async fn check_version(data_dir: &DataDir, members: &Members, member: &StackedMe
     Ok(())
 }
 
+/// Fails if a snapshot was restored into `etcd` itself. A start would take the cluster for one on an external etcd, or create
+/// an empty member.
+fn check_no_misplaced_data(data_dir: &DataDir) -> Result<()> {
+    ensure!(
+        process::has_data(data_dir) || !data_dir.etcd().join("member/snap").exists(),
+        "a snapshot was restored into {0}, but etcd's data belongs in {0}/{DATA}: move {0}/member there, and put member.json \
+         back from the former {0}",
+        data_dir.etcd().display()
+    );
+    Ok(())
+}
+
 /// Removes the member of an earlier attempt, into which the cluster never moved.
 fn discard_unused(data_dir: &DataDir) -> Result<()> {
+    let location = EtcdLocation::load(data_dir)?;
     ensure!(
-        EtcdLocation::load(data_dir)?.is_none(),
+        location.is_none() || !process::has_data(data_dir),
+        "{} has etcd's data, but no member.json: put that file back from a copy",
+        data_dir.etcd().display()
+    );
+    ensure!(
+        location.is_none(),
         "the cluster uses an external etcd: omit --stacked-etcd, or run `coracle init --stacked-etcd` on a backup"
     );
     recovery::remove(&data_dir.etcd())
@@ -262,5 +281,34 @@ async fn wait_until_voting(data_dir: &DataDir, process: &Process, member: &Stack
     tokio::select! {
         version = voting => Version::record(&data_dir.etcd().join(DATA), &version),
         error = process.exited() => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_snapshot_in_the_wrong_directory_is_named_until_all_is_in_place() -> Result<()> {
+        let dir = tempfile::tempdir()?;
+        let data_dir = DataDir::new(dir.path());
+        let etcd = data_dir.etcd();
+        let member = StackedMember {
+            name: "a".into(),
+            address: [127, 0, 0, 1].into(),
+            binary: "etcd".into(),
+            others: Vec::new(),
+        };
+        member.location(&data_dir, EtcdOptions::DEFAULT_PREFIX).save(&data_dir)?;
+        ["member/snap", "member/wal"].iter().try_for_each(|part| std::fs::create_dir_all(etcd.join(part)))?;
+
+        let error = check_no_misplaced_data(&data_dir).expect_err("misplaced").to_string();
+        assert!(error.contains(&format!("belongs in {}/data", etcd.display())), "{error}");
+
+        std::fs::create_dir(etcd.join(DATA))?;
+        std::fs::rename(etcd.join("member"), etcd.join(DATA).join("member"))?;
+        check_no_misplaced_data(&data_dir)?;
+        assert!(discard_unused(&data_dir).expect_err("incomplete").to_string().contains("no member.json"));
+        Ok(())
     }
 }

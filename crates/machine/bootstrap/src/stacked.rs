@@ -30,6 +30,15 @@ impl StackedMember {
     pub const CLIENT_PORT: u16 = ports::ETCD_CLIENT;
     /// The port on which members talk to each other.
     pub const PEER_PORT: u16 = ports::ETCD_PEER;
+    /// The file in `etcd` with the boot ID, the PID and the start time of the process, separated by spaces.
+    pub const PROCESS_FILE: &str = "pid";
+
+    /// Returns the PID of the etcd that was started last, and the text of [`Self::PROCESS_FILE`]. It may have exited.
+    #[must_use]
+    pub fn last_process(data_dir: &DataDir) -> Option<(i32, String)> {
+        let recorded = std::fs::read_to_string(data_dir.etcd().join(Self::PROCESS_FILE)).ok()?;
+        Some((recorded.split(' ').nth(1)?.parse().ok()?, recorded))
+    }
 
     /// Returns `None` unless the cluster keeps its data in a stacked etcd.
     pub fn load(data_dir: &DataDir) -> Result<Option<Self>> {

@@ -192,9 +192,9 @@ fn listeners(pid: u32) -> Vec<SocketAddr> {
 }
 
 fn etcd_flags(data_dir: &DataDir) -> Probed<Flags> {
-    let recorded = std::fs::read_to_string(data_dir.etcd().join("pid")).unwrap_or_default();
-    let pid: String = recorded.chars().take_while(char::is_ascii_digit).collect();
-    let line = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    let process = coracle_bootstrap::StackedMember::last_process(data_dir);
+    let line =
+        process.and_then(|(pid, _)| std::fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()).unwrap_or_default();
     let flags = line.split('\0').filter_map(|argument| argument.strip_prefix("--"));
     let flags = flags.map(|flag| flag.split_once('=').unwrap_or((flag, "true")));
     let flags = Flags(flags.map(|(name, value)| (name.to_owned(), value.to_owned())).collect());

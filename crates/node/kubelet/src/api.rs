@@ -74,6 +74,9 @@ pub(crate) fn server_config(tls: &ServingTls, settings: &Config) -> Result<rustl
     let failed = |action: &str, error: &dyn std::fmt::Display| Error::message(format!("{action}: {error}"));
     let identity = coracle_tls::identity(&tls.cert_chain_pem, &tls.key_pem)
         .map_err(|error| failed("use the serving certificate", &error))?;
+    if let Some(obstacle) = coracle_tls::tls12_obstacle(&settings.tls_provider, &identity) {
+        tracing::warn!("the kubelet's API: {obstacle}");
+    }
     let verifier = coracle_tls::ClientVerifier::new(coracle_tls::certificates(&tls.client_ca_pem))
         .ok_or_else(|| failed("use the client CA", &"no certificate in the PEM text"))?;
     let mut config = rustls::ServerConfig::builder_with_provider(settings.tls_provider.clone())

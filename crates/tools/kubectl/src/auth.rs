@@ -1,5 +1,7 @@
 //! `auth can-i` and `auth whoami`. Source: `kubectl/pkg/cmd/auth`.
 
+mod reconcile;
+
 use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
 use coracle_api_meta::{Gvr, ObjectExt as _, Value};
@@ -19,6 +21,8 @@ const PATH_VERBS: &str = "* get put post head options delete patch";
 pub enum Command {
     /// Prints whether an action is allowed, and fails if it is not.
     CanI(Options),
+    /// Creates the roles and bindings of manifests, or adds the rules and subjects that they lack.
+    Reconcile(reconcile::Options),
     /// Prints who the server takes you for.
     Whoami(PrintFlags),
 }
@@ -50,6 +54,7 @@ pub struct Options {
 pub async fn run(session: &Session, command: &Command) -> Result<()> {
     match command {
         Command::CanI(options) => can_i(session, options).await,
+        Command::Reconcile(options) => reconcile::run(session, options).await,
         Command::Whoami(print) => whoami(session, print).await,
     }
 }

@@ -53,6 +53,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("port-forward service/web 8080:80", "Reach port 80 of a Service at 127.0.0.1:8080"),
     ("certificate approve csr-7xk2p", "Let the signer issue a requested certificate"),
     ("auth can-i list secrets --as=system:serviceaccount:shop:web", "Check a permission of a service account"),
+    ("auth reconcile -f rbac.yaml", "Add the rules and subjects that roles and bindings lack"),
     ("auth whoami", "Show your user name and groups"),
     ("config get-contexts", "List the contexts of your kubeconfig"),
     ("config set-context --current --namespace=shop", "Change the default namespace"),

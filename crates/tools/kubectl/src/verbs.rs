@@ -100,7 +100,7 @@ enum Verb {
     /// Approves or denies CertificateSigningRequests.
     #[command(subcommand)]
     Certificate(certificate::Command),
-    /// Asks what a user may do.
+    /// Asks what a user may do, or reconciles roles and bindings.
     #[command(subcommand)]
     Auth(auth::Command),
     /// Reads and edits kubeconfig files.

@@ -52,7 +52,8 @@ impl Options {
                 );
             }
         }
-        self.agent.read_kubelet_config(matches)
+        let data_dir = self.data_dir()?;
+        self.agent.read_kubelet_config(matches, &data_dir)
     }
 
     /// Checks that the host can run pods, if it is to.

@@ -151,6 +151,12 @@ impl Tls {
         let proxies = proxies.transpose()?.unwrap_or_default();
         let certificates = Arc::new(Certificates::new(config)?);
         let suites = config.options.tls.cipher_suites.clone();
+        let provider = suites.exclusive_provider();
+        let mut served = certificates.named.iter().map(|(_, slot)| slot).chain([&certificates.default]);
+        if let Some(obstacle) = served.find_map(|slot| coracle_tls::tls12_obstacle(&provider, &slot.get())) {
+            tracing::warn!("--tls-cipher-suites: {obstacle}");
+        }
+
         let current = RwLock::new(Arc::new(Current::new(clients, Arc::new(proxies), &certificates, &suites)?));
         Ok(Self { certificates, suites, current })
     }

@@ -31,10 +31,24 @@ fn scenario([first, neighbor]: &mut [Host; 2]) -> Result<()> {
     let pool =
         "kubectl -n kube-system get configmap kubeadm-config -o jsonpath='{.data.*}' | sed -n 's/.*podSubnet: //p'";
     first.prints(pool, "10.244.0.0/17")?;
+    first.sh(
+        "kubectl -n kube-system annotate configmap kubeadm-config a=b 2>&1 | grep 'Warning: Coracle does not read'",
+    )?;
+    let etcd_items = "coracle doctor --security --data-dir data | awk '$2 ~ /^2[.][1-6]$/ { print $1 }' | xargs";
+    first.prints(etcd_items, "pass pass pass pass pass pass")?;
     first.stop()?;
     first.fails(&format!("{init} --virtual-ip {taken}"), "is in use by another machine")?;
 
-    first.start("init --foreground --cluster-domain new.test", "Ready after")?;
+    first.sh("touch data/node/kubelet/config.yaml")?;
+    let rsa = "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256";
+    let hardened = format!("--anonymous-auth=false --tls-cipher-suites {rsa} --kubelet-tls-cipher-suites {rsa}");
+    first.start(&format!("init --foreground --cluster-domain new.test {hardened}"), "Ready after")?;
+    for warning in ["kubelet/config.yaml is not read", "-suites: no client can connect", "API: no client can connect"] {
+        first.process()?.wait_for_log(warning, host::TIMEOUT)?;
+    }
+    let join = first.sh("coracle token create --print-join-command --data-dir data")?;
+    neighbor
+        .fails(&format!("coracle {} --dry-run --data-dir data", host::join_arguments(&join)?), "--discovery-file")?;
     let maps = "kubectl -n kube-system get configmap kubeadm-config kubelet-config -o jsonpath='{..data}'";
     first.prints(&format!("{maps} | grep -oE 'cluster.local|new.test' | xargs"), "new.test new.test")?;
     first.prints(pool, "10.244.0.0/17")

@@ -1,9 +1,5 @@
 # Runs a static pod of $image in the busybox guest, and prints what its cgroups say and do.
 set -eu
-start_kubelet() {
-  coracle kubelet --pod-manifest-path /root/manifests >>/root/log 2>&1 &
-  kubelet=$!
-}
 soon() {
   end=$(($(date +%s) + 240))
   until "$@" >/dev/null 2>&1; do
@@ -32,7 +28,7 @@ spec:
     volumeMounts: [{name: shared, mountPath: /shared}]
 END
 coracle image load /busybox >/dev/null
-start_kubelet
+coracle kubelet --pod-manifest-path /root/manifests >>/root/log 2>&1 &
 soon test -e /root/shared/started
 
 pid=$(grep -l '/shared/[g]row' /proc/[0-9]*/cmdline 2>/dev/null | head -n 1 | cut -d / -f 3)

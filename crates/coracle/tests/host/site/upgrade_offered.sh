@@ -14,12 +14,12 @@ kubectl delete node old
 # The record of a pod that release 0.5.0 has started, on an added node.
 kubectl run early --image absent --image-pull-policy Never
 kubectl wait pod/early --for condition=PodReadyToStartContainers --timeout 2m
-added=data/nodes/added/node/runtime/sandboxes/0
+added=data/local-nodes/added/node/runtime/sandboxes/0
 mkdir -p "$added"
 grep -h '"name":"early"' data/node/runtime/sandboxes/*/record.json |
   sed 's/,"release":"[^"]*","shim_discards":true//' >"$added/record.json"
 (! dry_run "$offered" up) | grep 'recreate these pods.*: default/early$'
-rm -r data/nodes/added
+rm -r data/local-nodes/added
 kubectl delete pod early
 
 # The running release has closed this route, so nothing gets worse.

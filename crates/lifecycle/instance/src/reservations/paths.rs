@@ -51,9 +51,19 @@ impl HostPaths {
 
     /// Returns the cluster that the symlink points into.
     fn root_owner(&self) -> Option<DataDir> {
-        let target = std::fs::read_link(&self.kubelet_root).ok()?;
+        let link = std::fs::read_link(&self.kubelet_root).ok()?;
+        // Releases up to 0.8.0 made an absolute link.
+        let target =
+            link.strip_prefix(self.way_to_root()).map_or_else(|_| link.clone(), |rest| Path::new("/").join(rest));
         let data_dir = DataDir::new(target.parent()?.parent()?);
         (target.is_absolute() && kubelet_dir(&data_dir) == target).then_some(data_dir)
+    }
+
+    /// Returns `../..`, or whatever leads from the symlink to `/`. Unlike an absolute link, one that begins so also works in a
+    /// pod that has mounted the host's root at `/host`.
+    fn way_to_root(&self) -> PathBuf {
+        let dir = self.kubelet_root.parent().and_then(|dir| dir.canonicalize().ok()).unwrap_or_default();
+        dir.components().skip(1).map(|_| "..").collect()
     }
 
     /// Returns whether something other than Coracle's symlink or an empty directory is there.
@@ -84,7 +94,8 @@ impl HostPaths {
             }
             None => Ok(()),
         };
-        let linked = linked.and_then(|()| std::os::unix::fs::symlink(target, &self.kubelet_root));
+        let link = self.way_to_root().join(target.strip_prefix("/").unwrap_or(&target));
+        let linked = linked.and_then(|()| std::os::unix::fs::symlink(link, &self.kubelet_root));
         linked.inspect_err(|error| tracing::warn!(%error, "failed to create {}", self.kubelet_root.display())).is_ok()
     }
 
@@ -238,6 +249,15 @@ mod tests {
         assert_eq!(claim(&third, "3"), (true, true), "the owner has released them");
         assert!(host.release(Some(&third), "3", Logs::Remove).is_empty());
         assert!(is_empty(&host.log_root) && !host.kubelet_root.is_symlink());
+    }
+
+    #[test]
+    fn an_absolute_link_of_release_0_8_keeps_its_owner() {
+        let root = tempfile::tempdir().expect("directory");
+        let host = host(root.path());
+        let data_dir = cluster(root.path(), "data");
+        std::os::unix::fs::symlink(kubelet_dir(&data_dir), &host.kubelet_root).expect("link");
+        assert_eq!(host.root_owner(), Some(data_dir));
     }
 
     #[test]

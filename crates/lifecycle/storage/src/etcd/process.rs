@@ -40,8 +40,6 @@ const RESTART: Backoff = Backoff::new(Duration::from_millis(500), Duration::from
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const LOG: &str = "etcd.log";
 const LOG_TAIL_BYTES: u64 = 256 << 10;
-/// Holds the boot ID, the PID and the start time of the process.
-const PID_FILE: &str = "pid";
 
 /// How etcd starts.
 pub(super) enum Mode {
@@ -136,8 +134,7 @@ pub(super) fn check_ports(member: &StackedMember) -> Result<()> {
 
 /// Stops the etcd that a killed Coracle has left running. The caller must hold the data directory's lock.
 pub async fn stop_orphan(data_dir: &DataDir) -> Result<()> {
-    let Ok(recorded) = std::fs::read_to_string(data_dir.etcd().join(PID_FILE)) else { return Ok(()) };
-    let Some(pid) = recorded.split(' ').nth(1).and_then(|pid| pid.parse().ok()) else { return Ok(()) };
+    let Some((pid, recorded)) = StackedMember::last_process(data_dir) else { return Ok(()) };
     // A copy of a data directory has the file too.
     if std::fs::read_link(format!("/proc/{pid}/cwd")).ok() != data_dir.etcd().canonicalize().ok() {
         return Ok(());
@@ -195,7 +192,8 @@ impl Launcher {
         let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn();
         let child = child.with_context(|| format!("run {}", member.binary.display()))?;
         let recorded = child.id().and_then(|pid| identity(pid.cast_signed())).unwrap_or_default();
-        std::fs::write(dir.join(PID_FILE), recorded).with_context(|| format!("write to {}", dir.display()))?;
+        std::fs::write(dir.join(StackedMember::PROCESS_FILE), recorded)
+            .with_context(|| format!("write to {}", dir.display()))?;
         Ok(child)
     }
 

@@ -83,6 +83,18 @@ pub fn storage_class(text: &mut Text, object: &Value) {
     }
     text.optional(0, "ReclaimPolicy", object.str_at(&["reclaimPolicy"]));
     text.optional(0, "VolumeBindingMode", object.str_at(&["volumeBindingMode"]));
+
+    let terms = object["allowedTopologies"].items();
+    if !terms.is_empty() {
+        text.field(0, "AllowedTopologies", "");
+    }
+    for (index, term) in terms.iter().enumerate() {
+        let mut expressions = term["matchLabelExpressions"].items().iter().map(|expression| {
+            format!("{} in [{}]", expression.str_at(&["key"]), crate::fields::strings(&expression["values"]).join(", "))
+        });
+        text.field(1, &format!("Term {index}"), expressions.next().unwrap_or_else(|| "<none>".to_owned()));
+        expressions.for_each(|expression| text.raw(1, &format!("\t{expression}")));
+    }
 }
 
 pub fn disruption_budget(text: &mut Text, object: &Value) {

@@ -146,12 +146,6 @@ impl Default for Authorization {
 }
 
 impl Authorization {
-    pub(crate) fn webhooks(&self) -> impl Iterator<Item = &ClientConfig> {
-        self.modes
-            .iter()
-            .filter_map(|mode| if let Mode::Webhook(webhook) = mode { Some(&webhook.server) } else { None })
-    }
-
     /// Parses and validates a configuration file, loading its kubeconfig files with `load_kubeconfig`.
     pub fn parse(text: &str, load_kubeconfig: KubeconfigLoader<'_>) -> Result<Self, AccessError> {
         let config: Configuration = read(text, "AuthorizationConfiguration", &VERSIONS)?;
