@@ -70,7 +70,7 @@ impl Snapshot<'_> {
             let why = match self.reports.get(*name).and_then(|report| report.error.clone()) {
                 _ if !is_ready => IS_DOWN.to_owned(),
                 Some(error) => error,
-                None => "it has not reported yet; an earlier version of Coracle must be upgraded".to_owned(),
+                None => "it has not reported yet".to_owned(),
             };
             found.push(Holdout { what: format!("control plane {name}"), why, can_be_forced: !is_ready });
         }
@@ -125,9 +125,7 @@ impl Snapshot<'_> {
             Phase::Reissue if !machine.is_agent => {
                 ("another kubelet runs it: give that the new CA and new certificates, then use --force", true)
             }
-            Phase::Reissue => {
-                ("it has no certificates from the new CA yet; an earlier version of Coracle must be upgraded", false)
-            }
+            Phase::Reissue => ("it has no certificates from the new CA yet", false),
         };
         Some(Holdout { what: format!("node {}", machine.name), why: why.to_owned(), can_be_forced })
     }

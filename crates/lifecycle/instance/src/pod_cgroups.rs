@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use coracle_cri::CgroupDriver;
-use coracle_host::cgroup::{Ceiling, Cgroups};
+use coracle_host::cgroup::Cgroups;
 use coracle_kubelet::CgroupTree;
 
 use crate::HostNames;
@@ -54,16 +54,6 @@ pub fn pids(groups: &Cgroups, names: &HostNames) -> Result<Vec<i32>> {
         pids.extend(groups.group(&root)?.pids());
     }
     Ok(pids)
-}
-
-/// Returns the cgroups above the instance's pods. A host without cgroups has none.
-#[must_use]
-pub fn ceiling(names: &HostNames) -> Ceiling {
-    let Ok(groups) = Cgroups::discover() else { return Ceiling::default() };
-    let root = recorded(names).unwrap_or_else(|| format!("{}{KUBEPODS}", names.cgroup_root));
-    let mut paths = DRIVERS.iter().map(|driver| driver.path(&root));
-    let existing = paths.find(|path| groups.group(path).is_ok_and(|group| group.exists()));
-    groups.ceiling(&existing.unwrap_or(root))
 }
 
 /// Returns each tree in which the instance may have pods.

@@ -207,7 +207,6 @@ fn slice(service: &Value, node_name: &str, address: IpAddr, current: Option<&Val
     })
 }
 
-/// Release 0.5.0 deletes our slices whose name is `kube-dns-` and then anything but the name of a node.
 fn slice_name(service: &str, node_name: &str) -> String {
     match service {
         NAME => format!("{NAME}-{node_name}"),

@@ -125,9 +125,7 @@ pub async fn copy_from_node(
     let peer = Peer::new(node, admin, format!("/api/v1/nodes/{node}/proxy")).with_image(&name.to_string(), "");
     let offer = peer.offer().await?.ok_or_else(|| {
         let name = name.familiar();
-        Error::NotFound(format!(
-            "node {node} has no image {name} that was built or loaded there, or runs an earlier release"
-        ))
+        Error::NotFound(format!("node {node} has no image {name} that was built or loaded there"))
     })?;
     let check = |found: &Digest| match id.map(|id| id.trim_start_matches("sha256:")) {
         Some(id) if !found.hex().starts_with(id) => {

@@ -1,7 +1,7 @@
 //! Stops pods gracefully while no kubelet runs, for commands such as `cluster stop`.
 //!
-//! The API may be gone by then, so each container carries its [`StopPlan`] in an annotation. A container of release 0.5.0
-//! has none, and gets only its stop signal and its grace period.
+//! The API may be gone by then, so each container carries its [`StopPlan`] in an annotation. A container without one
+//! gets only its stop signal and its grace period.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

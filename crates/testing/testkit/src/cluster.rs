@@ -116,11 +116,6 @@ impl Cluster {
         Ok(())
     }
 
-    /// Replaces the binary that later commands run, as an upgrade does.
-    pub fn set_binary(&mut self, binary: PathBuf) {
-        self.options.binary = binary;
-    }
-
     /// Replaces the extra arguments of the next `up`, which are separated by spaces.
     pub fn set_arguments(&mut self, arguments: &str) {
         self.options.arguments = arguments.split_whitespace().map(str::to_owned).collect();

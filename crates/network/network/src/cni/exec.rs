@@ -70,8 +70,8 @@ impl Call<'_> {
             let arguments = format!(
                 "IgnoreUnknown=1;K8S_POD_NAMESPACE={pod_namespace};K8S_POD_NAME={pod_name};K8S_POD_INFRA_CONTAINER_ID={sandbox_id};K8S_POD_UID={pod_uid}"
             );
-            // Plugins expect containerd's `/var/run/netns`, which Istio's agent mounts. Records keep `/run/netns`, by which
-            // 0.5.0 knows a namespace after a rollback. The namespace is gone after a reboot.
+            // Plugins expect containerd's `/var/run/netns`, which Istio's agent mounts. Records keep `/run/netns`. The
+            // namespace is gone after a reboot.
             let paths = [format!("/var{netns_path}"), netns_path.clone()];
             let netns = paths.into_iter().find(|path| std::path::Path::new(path).is_file()).unwrap_or_default();
             command.env("CNI_CONTAINERID", sandbox_id).env("CNI_NETNS", netns);

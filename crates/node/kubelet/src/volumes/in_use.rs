@@ -66,7 +66,7 @@ pub(super) async fn take(ctx: &Ctx, pod: &Pod, volume: &str, keys: Keys) -> Resu
             return record(&ctx.pod_dir(&uid), &volume, &keys);
         }
 
-        // A full disk must not take the volume from a pod that an older release has started.
+        // A full disk must not take the volume from a pod that runs.
         if let Err(error) = record(&ctx.pod_dir(&uid), &volume, &keys) {
             coracle_tasks::warn_limited!(%error, object = uid, "failed to record a volume of a running pod");
         }
