@@ -14,7 +14,7 @@ use coracle_host::{Context as _, fs as host_fs, info, unix};
 use serde::de::DeserializeOwned;
 
 use crate::mounts::SharedMount;
-use crate::{Attachment, Container, Engine, Error, Phase, Record, Result, Status, names, network};
+use crate::{Container, Engine, Error, Phase, Record, Result, Status, names, network};
 
 pub(crate) const CONFIG_FILE: &str = "config.json";
 const STATUS_FILE: &str = "status.json";

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use coracle_bootstrap::DataDir;
 use coracle_image::{ImageStore, Reference};
 use coracle_kubelet::{BackupHold, ExportStream, Exporter, Pods};

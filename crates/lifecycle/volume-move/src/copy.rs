@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use coracle_api_meta::ObjectExt as _;
 use coracle_backup::remote;
 use coracle_client::Client;
-use coracle_volumes::{Handover, Placement, Remote, Sink as _, Unmet, Upload, VolumeId};
+use coracle_volumes::{Handover, Placement, Sink as _, Unmet, Upload, VolumeId};
 
 use crate::disks::{self, Disks, Refusal};
 use crate::plan::{Options, Place, Record};

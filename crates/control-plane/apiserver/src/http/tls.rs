@@ -152,8 +152,9 @@ impl Tls {
         let certificates = Arc::new(Certificates::new(config)?);
         let suites = config.options.tls.cipher_suites.clone();
         let provider = suites.exclusive_provider();
-        let mut served = certificates.named.iter().map(|(_, slot)| slot).chain([&certificates.default]);
-        if let Some(obstacle) = served.find_map(|slot| coracle_tls::tls12_obstacle(&provider, &slot.get())) {
+        let served = Vec::from_iter(certificates.named.iter().map(|(_, slot)| slot).chain([&certificates.default]));
+        if let Some(obstacle) = served.into_iter().find_map(|slot| coracle_tls::tls12_obstacle(&provider, &slot.get()))
+        {
             tracing::warn!("--tls-cipher-suites: {obstacle}");
         }
 

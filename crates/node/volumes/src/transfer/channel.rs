@@ -12,7 +12,7 @@ use coracle_backoff::Backoff;
 
 use super::Transport;
 use super::message::{self, Action, CHUNK_BYTES, HEADER_BYTES_MAX, Job, Request, Response};
-use crate::wire::{self, invalid};
+use crate::wire::invalid;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 /// How long requests may fail in a row. A node that has not responded yet is given up sooner.
