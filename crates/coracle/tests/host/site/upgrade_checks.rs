@@ -28,7 +28,7 @@ fn scenario(host: &mut Host, old: &Path) -> Result<()> {
     let compile = format!("cc {BROKEN_SOURCE} -DREAL='\"{}\"'", coracle_binary());
     host.sh(&format!("{GOOD_FILES}; {compile} -DSTRICT -o strict; {compile} -DLEAVES='\"sh hold\"' -o leaves"))?;
     host.sh(&format!("{compile} -o broken"))?;
-    host.start("up --config config.yaml --token-auth-file tokens", "Ready after")?;
+    host.start("up --config config.yaml --token-auth-file tokens --kubernetes-version 1.36", "Ready after")?;
     nothing_is_stopped_without_proof(host)?;
 
     host.sh("cp bin/coracle good; echo >>good")?;
