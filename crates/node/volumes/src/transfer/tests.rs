@@ -5,7 +5,7 @@ use std::io::{ErrorKind, Write as _};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::message::{HEADER_BYTES_MAX, Response};
+use super::message::HEADER_BYTES_MAX;
 use super::*;
 use crate::removal::tests::wait_for_entries;
 use crate::tree::tests::{noise, packed};
