@@ -5,6 +5,7 @@ use std::sync::OnceLock;
 use anyhow::Result;
 use clap::Args;
 use coracle_bootstrap::DataDir;
+use coracle_instance::is_root;
 use coracle_instance::publish::{self, Mapping, Published, Sockets};
 use coracle_rootless::Protocol;
 use coracle_supervisor::Cluster;
@@ -29,13 +30,13 @@ impl PublishFlags {
     }
 
     pub fn check(&self) -> Result<()> {
-        publish::complete(&self.publish, false).map(drop)
+        publish::complete(&self.publish, false, is_root()).map(drop)
     }
 
     /// Takes the ports, unless it has already. With `needs_web`, these include one for HTTP and one for HTTPS.
     pub fn bind(&self, needs_web: bool) -> Result<()> {
         if self.sockets.get().is_none() {
-            let sockets = Sockets::bind(publish::complete(&self.publish, needs_web)?)?;
+            let sockets = Sockets::bind(publish::complete(&self.publish, needs_web, is_root())?)?;
             self.sockets.get_or_init(|| sockets);
         }
         Ok(())

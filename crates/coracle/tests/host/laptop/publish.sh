@@ -29,7 +29,8 @@ deploy first
 kubectl create service loadbalancer shared --tcp 6000
 eventually kubectl wait service/shared --for 'jsonpath={.status.loadBalancer.ingress[0].ip}' --timeout 0
 
-exits 1 'listen on 0.0.0.0:8081' coracle up --name "$two" --detach --publish 8081:80
+if ((UID)); then default_ip=127.0.0.1; else default_ip=0.0.0.0; fi
+exits 1 "listen on $default_ip:8081" coracle up --name "$two" --detach --publish 8081:80
 coracle up --name "$two" --detach --publish 127.0.0.1:8082:80 --publish 8442:443 -p 5002:5000 -p 3002:30080 -p 7002:7000
 own_pages two
 deploy second

@@ -21,6 +21,8 @@ pub struct Mapping {
     pub port: u16,
     /// Whether the cluster leaves its usual port of the host to others.
     pub is_private: bool,
+    /// Whether the user has named the IP of `host`.
+    has_ip: bool,
 }
 
 impl Mapping {
@@ -51,14 +53,22 @@ impl FromStr for Mapping {
         let (host, port) = ports.rsplit_once(':').context(SYNTAX)?;
         let port = port.parse().ok().filter(|port| *port != 0).context(SYNTAX)?;
         let everywhere = host.parse().map(|port| SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port));
+        let has_ip = everywhere.is_err();
         let host = everywhere.or_else(|_| host.parse()).ok().context(SYNTAX)?;
-        Ok(Self { protocol, host, port, is_private: true })
+        Ok(Self { protocol, host, port, is_private: true, has_ip })
     }
 }
 
 /// Checks the user's mappings. If one is for HTTP or HTTPS, adds the other on a free port, because a redirect to the usual
 /// one could lead to another cluster. With `needs_web`, adds both if there is neither, beside their usual ports.
-pub fn complete(given: &[Mapping], needs_web: bool) -> Result<Vec<Mapping>> {
+///
+/// A mapping without an IP is on all IPv4 addresses for root. An ordinary user's is on localhost, as that user's node ports are.
+pub fn complete(given: &[Mapping], needs_web: bool, is_root: bool) -> Result<Vec<Mapping>> {
+    let mut given = given.to_vec();
+    for mapping in given.iter_mut().filter(|mapping| !mapping.has_ip && !is_root) {
+        mapping.host.set_ip(Ipv4Addr::LOCALHOST.into());
+    }
+
     ensure!(given.len() <= MAPPINGS_MAX, "--publish may be given {MAPPINGS_MAX} times");
     for (index, one) in given.iter().enumerate().filter(|(_, it)| it.host.port() != 0) {
         let is_repeated = given[..index].iter().any(|other| other.protocol == one.protocol && other.host == one.host);
@@ -68,7 +78,8 @@ pub fn complete(given: &[Mapping], needs_web: bool) -> Result<Vec<Mapping>> {
     let find = |port: u16| given.iter().find(|it| it.protocol == Protocol::Tcp && it.port == port);
     let web = find(80).or(find(443));
     let ip = web.map_or(Ipv4Addr::LOCALHOST.into(), |it| it.address().ip());
-    let free = |port| Mapping { protocol: Protocol::Tcp, host: (ip, 0).into(), port, is_private: web.is_some() };
+    let free =
+        |port| Mapping { protocol: Protocol::Tcp, host: (ip, 0).into(), port, is_private: web.is_some(), has_ip: true };
     let missing = [80, 443].into_iter().filter(|port| find(*port).is_none() && (needs_web || web.is_some()));
     Ok(given.iter().copied().chain(missing.map(free)).collect())
 }
@@ -80,7 +91,7 @@ mod tests {
     fn completed(line: &str, needs_web: bool) -> Result<String> {
         let given = line.split_whitespace().map(str::parse).collect::<Result<Vec<Mapping>>>()?;
         let describe = |it: &Mapping| format!("{:?} {} {} {}", it.protocol, it.host, it.port, it.is_private);
-        Ok(complete(&given, needs_web)?.iter().map(describe).collect::<Vec<_>>().join(", "))
+        Ok(complete(&given, needs_web, true)?.iter().map(describe).collect::<Vec<_>>().join(", "))
     }
 
     #[test]
@@ -89,6 +100,14 @@ mod tests {
         assert_eq!(completed("[::1]:8053:80/UDP", false)?, "Udp [::1]:8053 80 true");
         assert_eq!(completed("8080:80", true)?, "Tcp 0.0.0.0:8080 80 true, Tcp 127.0.0.1:0 443 true");
         assert_eq!(completed("", true)?, "Tcp 127.0.0.1:0 80 false, Tcp 127.0.0.1:0 443 false");
+        Ok(())
+    }
+
+    #[test]
+    fn an_ordinary_user_publishes_on_localhost_unless_an_ip_is_named() -> Result<()> {
+        let given = ["5001:5000".parse()?, "0.0.0.0:5002:5000".parse()?];
+        let hosts = Vec::from_iter(complete(&given, false, false)?.iter().map(|it| it.host.to_string()));
+        assert_eq!(hosts, ["127.0.0.1:5001", "0.0.0.0:5002"]);
         Ok(())
     }
 
