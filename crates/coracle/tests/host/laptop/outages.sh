@@ -148,6 +148,9 @@ END
 
   policy Validating "validations: [{expression: 'object.spec.template == null'}]" 'validationActions: [Deny]'
   finds PolicyBroken 'resulted in error: no such key: template'
+  # A policy that wants a label works for the pods that have it.
+  policy Validating "validations: [{expression: 'object.metadata.labels.team != string(1)'}]" 'validationActions: [Deny]'
+  shows label.txt 'which a policy or a quota denied' status
   policy Validating "validations: [{expression: 'true'}], paramKind: {apiVersion: v1, kind: ConfigMap}" \
     'validationActions: [Deny], paramRef: {namespace: default, name: gone, parameterNotFoundAction: Deny}'
   finds PolicyBroken 'no params found'

@@ -4,7 +4,7 @@
 //! A survey examines every object, which takes long on a large cluster. So a scan first finds the failing objects by
 //! their status, and sorts them into groups that fail alike. Only one object of each group is then examined.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coracle_api_meta::{ObjectExt as _, Value};
@@ -67,9 +67,20 @@ pub struct Failing {
 /// Objects of one controller that have the same status.
 struct Group {
     example: Subject,
+    /// The UID of the controller of pods, or else of the object itself.
+    owner: String,
     /// What their status says. It continues a sentence that begins with the object.
     state: String,
     count: usize,
+}
+
+/// What was found among the objects of one resource.
+struct Scan {
+    groups: Vec<Group>,
+    /// The UIDs of the Jobs that have completed although some of their pods failed.
+    recovered_jobs: Vec<String>,
+    /// Why there may be more.
+    failure: Option<String>,
 }
 
 impl Failing {
@@ -85,10 +96,13 @@ impl Failing {
 pub async fn failing_work(client: &Client) -> FailingWork {
     let mut groups = Vec::new();
     let mut unread = Vec::new();
-    for (found, failure) in join_all(SCANNED.map(|resource| scan(client, resource))).await {
-        groups.extend(found);
-        unread.extend(failure);
+    let mut recovered_jobs = BTreeSet::new();
+    for scan in join_all(SCANNED.map(|resource| scan(client, resource))).await {
+        groups.extend(scan.groups);
+        unread.extend(scan.failure);
+        recovered_jobs.extend(scan.recovered_jobs);
     }
+    groups.retain(|group: &Group| !recovered_jobs.contains(&group.owner));
     if groups.is_empty() {
         return FailingWork { causes: Vec::new(), unread };
     }
@@ -105,11 +119,14 @@ pub async fn failing_work(client: &Client) -> FailingWork {
     FailingWork { causes: by_cause(&groups, &examined), unread }
 }
 
-/// Returns the groups of one resource, and why there may be more.
-async fn scan(client: &Client, (api_version, plural): (&str, &str)) -> (Vec<Group>, Option<String>) {
+async fn scan(client: &Client, (api_version, plural): (&str, &str)) -> Scan {
     let resource = api_version.split_once('/').map_or(plural.to_owned(), |(group, _)| format!("{plural}.{group}"));
     let mut groups = BTreeMap::new();
+    let mut recovered_jobs = Vec::new();
     let mut visit = |object: &mut Value| {
+        if condition(object, "Complete", "True").is_some() && object["status"]["failed"].as_u64() > Some(0) {
+            recovered_jobs.push(object.uid().to_owned());
+        }
         let Some(state) = failure(object) else { return Ok(()) };
         let owner = if plural == PODS { controller(object) } else { None };
         let owner = owner.map_or(object.uid(), |owner| owner.str_at(&["uid"]));
@@ -120,7 +137,7 @@ async fn scan(client: &Client, (api_version, plural): (&str, &str)) -> (Vec<Grou
             name: object.name().to_owned(),
         };
         let group = groups.entry((owner.to_owned(), state.clone()));
-        group.or_insert_with(|| Group { example: example(), state, count: 0 }).count += 1;
+        group.or_insert_with(|| Group { example: example(), owner: owner.to_owned(), state, count: 0 }).count += 1;
         Ok(())
     };
 
@@ -130,7 +147,8 @@ async fn scan(client: &Client, (api_version, plural): (&str, &str)) -> (Vec<Grou
         Ok(result) => result.err().map(|error| reason(&error)),
         Err(_) => Some(format!("more than can be read in {SCAN_TIME_MAX:?}")),
     };
-    (groups.into_values().collect(), failure.map(|reason| format!("{plural}: {reason}")))
+    let failure = failure.map(|reason| format!("{plural}: {reason}"));
+    Scan { groups: groups.into_values().collect(), recovered_jobs, failure }
 }
 
 /// Returns what the status of an object says, if it says that the object fails.

@@ -130,8 +130,12 @@ fn remedy(pod: &Value, nodes: &[&NodeReport], objects: &[ApiObject]) -> String {
     let has_none = |node: &NodeReport| shortages(node).any(|shortage| shortage.allocatable == 0);
     let Some(nearest) = nodes.iter().min_by_key(|node| (has_none(node), missing(node))) else { return String::new() };
     let least = missing(nearest);
+    let is_tainted = nearest.rejections.iter().any(|rejection| rejection.plugin == "TaintToleration");
     let is_helped = |node: &NodeReport| {
-        has_none(node) == has_none(nearest) && missing(node).iter().zip(&least).all(|(own, least)| own <= least)
+        let has_other_taints = is_tainted && taints(&node.name, objects) != taints(&nearest.name, objects);
+        !has_other_taints
+            && has_none(node) == has_none(nearest)
+            && missing(node).iter().zip(&least).all(|(own, least)| own <= least)
     };
     let helped = nodes.iter().filter(|node| is_helped(node)).count();
     let changes: Vec<String> =

@@ -68,7 +68,9 @@ impl Trial {
     fn admitted(&mut self, kind: &str, result: Result<Value, Refusal>) -> Option<Value> {
         let (remark, object) = match result {
             Ok(object) => ("", Some(object)),
-            Err(Refusal::Denial) => (" (which a policy or a quota denied)", None),
+            Err(Refusal::Denial) => {
+                (" (which a policy or a quota denied, so that later steps of admission were not tried)", None)
+            }
             Err(Refusal::Failure(problem)) => {
                 let is_unchecked = problem.severity == Severity::Unknown;
                 self.findings.push(*problem);
@@ -161,8 +163,11 @@ async fn dry_run(client: &Client, object: Value) -> Result<Value, Refusal> {
         let Ok(result) = timeout(DRY_RUN_TIME_MAX, api.create(object.to_string().into_bytes(), &params)).await else {
             return Err(Refusal::unchecked(kind, &format!("no response within {DRY_RUN_TIME_MAX:?}")));
         };
-        let admitted = result.and_then(|bytes| Ok(coracle_json::from_slice::<Value>(&bytes)?));
-        admitted.map_err(|error| Refusal::of(kind, &error))
+        match result.and_then(|bytes| Ok(coracle_json::from_slice::<Value>(&bytes)?)) {
+            Ok(admitted) => Ok(admitted),
+            Err(error) if wants_optional_field(client, &error).await => Err(Refusal::Denial),
+            Err(error) => Err(Refusal::of(kind, &error)),
+        }
     };
 
     let began = Instant::now();
@@ -175,12 +180,25 @@ async fn dry_run(client: &Client, object: Value) -> Result<Value, Refusal> {
     attempt().await
 }
 
-/// Returns a pod without requests or tolerations, which the strictest Pod Security Standard allows.
+/// Returns whether a policy has failed only because the object lacks something that it could have, such as a label. Such a
+/// policy admits the objects that it is meant to admit. The API server's type check tells it from one that reads a field
+/// which no such object has.
+async fn wants_optional_field(client: &Client, error: &Error) -> bool {
+    let Some(name) = error.status().and_then(|status| admission::policy_that_misses_a_key(&status.message)) else {
+        return false;
+    };
+    let path = format!("/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies/{name}");
+    matches!(timeout(READ_TIME_MAX, client.get_json(&path)).await, Ok(Ok(policy)) if admission::is_well_typed(&policy))
+}
+
+/// Returns a pod that requests nothing and has no tolerations, which the strictest Pod Security Standard allows.
 fn plain_pod() -> Value {
     let metadata = json!({"generateName": format!("{NAME}-"), "namespace": NAMESPACE, "labels": {"app": NAME}});
     let security = json!({"runAsNonRoot": true, "allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]},
         "seccompProfile": {"type": "RuntimeDefault"}});
-    let container = json!({"name": NAME, "image": "registry.k8s.io/pause:3.10", "securityContext": security,
+    // Without these, a LimitRange of the namespace could make the pod too large for every node.
+    let resources = json!({"requests": {"cpu": "0", "memory": "0", "ephemeral-storage": "0"}});
+    let container = json!({"name": NAME, "image": "registry.k8s.io/pause:3.10", "securityContext": security, "resources": resources,
         "volumeMounts": [{"name": NAME, "mountPath": "/data"}]});
     json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": {"containers": [container], "volumes": [volume()]}})
 }

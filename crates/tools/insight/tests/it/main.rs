@@ -95,6 +95,13 @@ async fn failing_work_is_counted_by_cause() {
         json!({}),
         json!({"phase": "Running", "conditions": condition("Ready", "True", "")}),
     ));
+    let mut first_try = object("Pod", "retry-1", json!({}), json!({"phase": "Failed"}));
+    first_try["metadata"]["ownerReferences"] = json!([{"controller": true, "kind": "Job", "uid": "retry"}]);
+    api.add(first_try);
+    let mut job =
+        object("Job", "retry", json!({}), json!({"failed": 1, "conditions": condition("Complete", "True", "")}));
+    job["apiVersion"] = "batch/v1".into();
+    api.add(job);
     let refused = json!({"conditions": condition("ReplicaFailure", "True", "exceeded quota")});
     api.add(object("ReplicaSet", "cart", json!({"replicas": 2}), refused));
 

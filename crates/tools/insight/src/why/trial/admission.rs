@@ -3,6 +3,7 @@
 //! A webhook chooses the code of its denial, and a policy has the same code for both. So only the message, whose wording
 //! is upstream's, tells them apart.
 
+use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_client::Error;
 use coracle_problems::{Code, Problem, Severity};
 
@@ -59,6 +60,19 @@ impl Refusal {
     pub(super) fn is_error(&self) -> bool {
         matches!(self, Self::Failure(problem) if problem.severity == Severity::Error)
     }
+}
+
+/// Returns the name of the ValidatingAdmissionPolicy, if the message says that one has read a key that the object lacks.
+pub(super) fn policy_that_misses_a_key(message: &str) -> Option<&str> {
+    let (name, rest) = message.split_once("ValidatingAdmissionPolicy '")?.1.split_once('\'')?;
+    let is_name = coracle_api_meta::names::is_dns1123_subdomain(name).is_empty();
+    (is_name && rest.contains("no such key: ")).then_some(name)
+}
+
+/// Returns whether the API server has checked this version of a policy, and knows all fields that it reads.
+pub(super) fn is_well_typed(policy: &Value) -> bool {
+    let is_checked = policy.at(&["status", "observedGeneration"]) == Some(&policy["metadata"]["generation"]);
+    is_checked && policy["status"]["typeChecking"]["expressionWarnings"].items().is_empty()
 }
 
 /// Names the binding in the remedy, if the message has it.
