@@ -148,7 +148,8 @@ async fn copy(socket: TcpStream, Forwarded { data, error }: Forwarded) {
         () = upload => {}
         _ = tokio::io::copy(&mut from_pod, &mut to_local) => {}
     }
-    drop((from_local, to_local, to_pod));
+    // Data that is left unread would hold up the other connections of the session.
+    drop((from_local, to_local, from_pod, to_pod));
     let mut message = String::new();
     if error.take(ERROR_BYTES_MAX).read_to_string(&mut message).await.is_ok_and(|length| length > 0) {
         eprintln!("error: an error occurred forwarding: {}", super::output::escape_control(&message));
