@@ -196,6 +196,13 @@ impl Attachment {
         Self { mac: attachment.ipv4().map(|address| address.mac()).unwrap_or_default(), ..attachment }
     }
 
+    /// Returns the interface of a container that an earlier release has started.
+    pub(crate) fn of_default(address: Address) -> Self {
+        let Address { ip, gateway, prefix_len } = address;
+        let addresses = vec![InterfaceAddress { ip: ip.into(), gateway: gateway.into(), prefix_len }];
+        Self { network: crate::DEFAULT_NETWORK.into(), interface: "eth0".into(), mac: address.mac(), addresses }
+    }
+
     /// Returns the IPv4 address.
     #[must_use]
     pub fn ipv4(&self) -> Option<Address> {

@@ -14,7 +14,7 @@ use coracle_host::{Context as _, fs as host_fs, info, unix};
 use serde::de::DeserializeOwned;
 
 use crate::mounts::SharedMount;
-use crate::{Container, Engine, Error, Phase, Record, Result, Status, names, network};
+use crate::{Attachment, Container, Engine, Error, Phase, Record, Result, Status, names, network};
 
 pub(crate) const CONFIG_FILE: &str = "config.json";
 const STATUS_FILE: &str = "status.json";
@@ -162,7 +162,10 @@ impl Engine {
         let lost = || Status { phase: Phase::Running, ..Status::default() };
         let spare = read_json::<Status>(&self.spare_status_path(id)).ok().flatten();
         let stored = || read_json(&dir.join(STATUS_FILE)).unwrap_or_else(|_| Some(lost()));
-        let status: Status = spare.or_else(stored).unwrap_or_default();
+        let mut status: Status = spare.or_else(stored).unwrap_or_default();
+        if status.attachments.is_empty() {
+            status.attachments.extend(status.address.map(Attachment::of_default));
+        }
         let record = self.read_record(id)?.ok_or_else(|| Error::NoSuchContainer(id.to_owned()))?;
         Ok(Container { record, status, dir })
     }
