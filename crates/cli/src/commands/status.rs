@@ -180,7 +180,7 @@ mod tests {
         status.findings.push(Code::NodePressure.because("full"));
         status.failing_work.extend((0..12).map(|_| Failing { pods: 2, claims: 1, ..Failing::default() }));
         let text = render(&status);
-        assert!(text.contains("\n2 pods and 1 PVC: ") && text.contains("\n6 more objects with other causes"), "{text}");
+        assert!(text.contains("\n2 pods and 1 PVC:") && text.contains("\n6 more objects with other causes"), "{text}");
         assert!(
             text.ends_with("\nNo problem was found, but see the 1 warning and 36 failing objects above."),
             "{text}"

@@ -51,7 +51,7 @@ mod tests {
     #[test]
     fn takes_kubeadms_forms() {
         for text in ["1.37", "v1.37.0", "1.37.9", "v1.37.0-rc.1", "stable", "stable-1", "stable-1.37"] {
-            assert_eq!(known(text).map(KubeVersion::minor), Ok(36), "{text}");
+            assert_eq!(known(text).map(KubeVersion::minor), Ok(37), "{text}");
         }
         assert_eq!(emulated("kube=1.34").map(KubeVersion::minor), Ok(34));
         assert_eq!(requested("v1.3.0"), Ok(Requested(Err(UnknownVersion))));

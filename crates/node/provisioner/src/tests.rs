@@ -99,7 +99,7 @@ fn a_pvc_gets_a_node_that_can_serve_it() {
     assert_eq!(place(&claim(Some("gone"), &[]), &waits, &nodes), Placement::Select(None));
     assert_eq!(place(&claim(Some("gone"), &[("spec volumeName", json!("v"))]), &waits, &nodes), Placement::Keep);
     assert!(
-        matches!(place(&claim(Some("old"), &[]), &waits, &nodes), Placement::Wait(why) if why.contains("upgraded"))
+        matches!(place(&claim(Some("old"), &[]), &waits, &nodes), Placement::Wait(why) if why.contains("another kubelet"))
     );
     assert_eq!(place(&claim(None, &[]), &immediate, &nodes), selects("n1"));
     assert_eq!(place(&claim(None, &[]), &immediate, &nodes[..3]), selects("tainted"));

@@ -119,6 +119,6 @@ mod tests {
         let node = Node::from_value(&json!({"metadata": {}, "status": status(&with_cpu("2"), Timestamp::UNIX_EPOCH)}));
         let node = node.expect("a node");
         assert_eq!(["2", "2000m", "3"].map(|cpu| is_current(&with_cpu(cpu), &node)), [true, true, false]);
-        assert!(!is_current(&Config { version: coracle_api_meta::KubeVersion::NEWEST, ..with_cpu("2") }, &node));
+        assert!(!is_current(&Config { version: coracle_api_meta::KubeVersion::OLDEST, ..with_cpu("2") }, &node));
     }
 }

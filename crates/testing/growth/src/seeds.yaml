@@ -306,3 +306,16 @@ spec:
   - matches: [{path: {value: "/p{n}"}, headers: [{name: "x-h{n}", value: v}]}]
     filters: [{type: RequestHeaderModifier, requestHeaderModifier: {set: [{name: "x-s{n}", value: v}]}}]
     backendRefs: [{name: "s{n}", port: 80}]
+---
+apiVersion: certificates.k8s.io/v1
+kind: PodCertificateRequest
+spec:
+  signerName: a.test/s
+  podName: p
+  podUID: u
+  serviceAccountName: a
+  serviceAccountUID: u
+  nodeName: a
+  nodeUID: u
+  stubPKCS10Request: MH8wMwIBADAAMCowBQYDK2VwAyEAki/FsfeSm5OmrTmXEG7J+wq8c3zoXGVu8kZa+r1a6UOgADAFBgMrZXADQQDIdWpUEW3iOE3+9Kt5dNX2mHcmscUbHA3VrUQ1hFZQfaLfDeQhh7uAzx+x5rqePYDnwWZBWXUM6+ogLwgO1xkO
+  unverifiedUserAnnotations: {"a.test/a{n}": a}

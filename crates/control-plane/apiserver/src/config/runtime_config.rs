@@ -129,7 +129,7 @@ mod tests {
         assert!(!alpha.is_empty() && alpha.iter().all(|resource| resource.contains("alpha")), "{alpha:?}");
         let storage = "internal.apiserver.k8s.io/v1alpha1/storageversions".to_owned();
         assert_eq!(served("internal.apiserver.k8s.io/v1alpha1=true"), Ok(vec![storage]));
-        assert_eq!(served("certificates.k8s.io/v1beta1=true,scheduling.k8s.io/v1alpha2=true"), Ok(Vec::new()));
+        assert_eq!(served("networking.k8s.io/v1beta1=true,scheduling.k8s.io/v1alpha2=true"), Ok(Vec::new()));
         assert_eq!(served("batch/v1/cronjobs=false"), Ok(vec!["batch/v1/cronjobs".to_owned()]));
         assert_eq!(served("api/all=true,api/all=false,api/ga=true"), Ok(Vec::new()));
         assert_eq!(served("batch/v3=true"), Err("group version batch/v3 that has not been registered".to_owned()));

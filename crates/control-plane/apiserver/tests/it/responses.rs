@@ -777,7 +777,11 @@ async fn each_duplicate_yaml_key_has_its_own_warning() {
 #[tokio::test]
 async fn deprecated_beta_versions_name_their_removal() {
     let betas = coracle_apiserver::RuntimeConfig::parse(&["api/beta=true".to_owned()]).expect("valid");
-    let cluster = Cluster::start_with("127.0.0.1:0", |config| config.options.runtime_config = betas).await;
+    let cluster = Cluster::start_with("127.0.0.1:0", |config| {
+        config.options.runtime_config = betas;
+        config.options.version = coracle_apiserver::VersionChoice::Exactly(coracle_api_meta::KubeVersion::UNRECORDED);
+    })
+    .await;
     let admin = Admin::of(&cluster);
 
     let response = admin.get("/apis/networking.k8s.io/v1beta1/servicecidrs", "*/*").await;

@@ -212,8 +212,9 @@ async fn mutations_are_limited_to_what_the_request_may_change() {
 }
 
 #[tokio::test]
-async fn webhooks_are_called_for_reviews() {
-    let cluster = Cluster::start().await;
+async fn webhooks_are_called_for_reviews_before_1_37() {
+    let version = VersionChoice::Exactly(KubeVersion::UNRECORDED);
+    let cluster = Cluster::start_with("127.0.0.1:0", |config| config.options.version = version).await;
     let hooks = Hooks::start().await;
     let admin = cluster.admin();
     let about = |name: &str, group: &str, resource: &str| {
@@ -937,7 +938,7 @@ async fn manifests_come_first_guard_the_configuration_and_are_reloaded() {
     until("the reload", async || bind().await.is_empty()).await;
 
     let mut older = cluster.config.clone();
-    older.options.version = VersionChoice::Keep;
+    older.options.version = VersionChoice::Exactly(KubeVersion::UNRECORDED);
     let store = coracle_store::Embedded::open(&dir.path().join("store"), Default::default()).expect("a store");
     let error = Server::new(older, Arc::new(store)).await.err().map(|error| error.to_string()).unwrap_or_default();
     assert!(error.contains("requires the ManifestBasedAdmissionControlConfig feature gate"), "{error}");

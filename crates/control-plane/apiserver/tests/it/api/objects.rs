@@ -161,7 +161,7 @@ async fn enforces_authorization() {
     more["roleRef"]["name"] = "admin".into();
     assert_eq!(call(&user, Method::POST, bindings, JSON, more).await.expect_err("escalation").0, 403);
     let anonymous = cluster.client(UserInfo::anonymous());
-    assert_eq!(call(&anonymous, Method::GET, "/version", "", Value::Null).await.expect("public")["minor"], "36");
+    assert_eq!(call(&anonymous, Method::GET, "/version", "", Value::Null).await.expect("public")["minor"], "37");
     assert_eq!(call(&anonymous, Method::GET, "/metrics", "", Value::Null).await.expect_err("closed").0, 403);
     let review = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectAccessReview",
         "spec": {"resourceAttributes": {"verb": "create", "resource": "pods", "namespace": "default"}}});
