@@ -161,7 +161,7 @@ fn refuses_a_version_that_cannot_follow(host: &Host) -> Result<()> {
 }
 
 fn refuses_while_others_run(site: &mut Site) -> Result<()> {
-    site.hosts[0].prints(&format!("{STATUS} | grep -cE '^(WARNINGS|PROBLEMS|The cluster)'"), "1")?;
+    site.hosts[0].prints(&format!("{STATUS} | grep -cE '^(WARNINGS|PROBLEMS|No problem was found)'"), "1")?;
     site.hosts[0].prints("grep -c :2379 data/etcd/member.json", "2")?;
     let files = "ls data/etcd; cat data/etcd/member.json";
     let before = site.hosts[0].sh(files)?;
