@@ -90,6 +90,24 @@ items:
   kind: CertificateSigningRequest
   metadata: {name: a}
   spec: {signerName: example.com/a, usages: [client auth], request: REQUEST}
+- apiVersion: certificates.k8s.io/v1
+  kind: ClusterTrustBundle
+  metadata: {name: a}
+  spec:
+    trustBundle: "-----BEGIN CERTIFICATE-----\nMIIBLjCB4aADAgECAhQhAmPg0qGQxdkDAlqiQiHUvKp0uTAFBgMrZXAwDDEKMAgG\nA1UEAwwBYTAgFw0yNzAxMDkwNDAyNTFaGA8yMTI2MTIxNjA0MDI1MVowDDEKMAgG\nA1UEAwwBYTAqMAUGAytlcAMhAI2BCYpY5JPg5znTECCRWCNiUMwK5k07JkqZmI4g\n2GjLo1MwUTAdBgNVHQ4EFgQUGMslQdVqoEyFOwcp9SxiAsapXuYwHwYDVR0jBBgw\nFoAUGMslQdVqoEyFOwcp9SxiAsapXuYwDwYDVR0TAQH/BAUwAwEB/zAFBgMrZXAD\nQQCGGWFGz/L8S6rOzzXuP7S1cJnw4F9tFQaeD9rI3bGAtNeMLSdX7CWBGjfVBINm\nlLISFDXlRvAsh5vn2OhOWPAK\n-----END CERTIFICATE-----\n"
+- apiVersion: certificates.k8s.io/v1
+  kind: PodCertificateRequest
+  metadata: {name: a, namespace: default}
+  spec: {signerName: example.com/a, podName: p, podUID: u, serviceAccountName: a, serviceAccountUID: u, nodeName: a, nodeUID: u,
+    stubPKCS10Request: "MH8wMwIBADAAMCowBQYDK2VwAyEAki/FsfeSm5OmrTmXEG7J+wq8c3zoXGVu8kZa+r1a6UOgADAFBgMrZXADQQDIdWpUEW3iOE3+9Kt5dNX2mHcmscUbHA3VrUQ1hFZQfaLfDeQhh7uAzx+x5rqePYDnwWZBWXUM6+ogLwgO1xkO"}
+- apiVersion: resource.k8s.io/v1
+  kind: DeviceTaintRule
+  metadata: {name: a}
+  spec: {deviceSelector: {driver: example.com}, taint: {key: a, effect: NoSchedule}}
+- apiVersion: storagemigration.k8s.io/v1
+  kind: StorageVersionMigration
+  metadata: {name: a}
+  spec: {resource: {group: "", resource: podtemplates}}
 - apiVersion: flowcontrol.apiserver.k8s.io/v1
   kind: PriorityLevelConfiguration
   metadata: {name: a}

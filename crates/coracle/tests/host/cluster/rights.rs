@@ -21,7 +21,7 @@ const NODES: &str = "system:nodes";
 const VERBS: [&str; 8] = ["get", "list", "watch", "create", "update", "patch", "delete", "deletecollection"];
 
 /// What upstream has added since 1.34, the version that the tests install, in the form of SECURITY.md's table.
-/// Source: `plugin/pkg/auth/authorizer/rbac/bootstrappolicy` of 1.36.
+/// Source: `plugin/pkg/auth/authorizer/rbac/bootstrappolicy` of 1.37.
 const ADDED_UPSTREAM: &str = "
 | `view` | `get` `list` `watch` | `events.events.k8s.io` | | The second API of Events |
 | `edit` | `create` `delete` `deletecollection` `patch` `update` | `events.events.k8s.io` | | The same |
@@ -35,6 +35,21 @@ const ADDED_UPSTREAM: &str = "
 | `kube-system/device-taint-eviction-controller` | `delete` | `pods` | | The same |
 | `kube-system/device-taint-eviction-controller` | `patch` `update` | `pods/status` | | The same |
 | `kube-system/device-taint-eviction-controller` | `create` `patch` `update` | `events` `events.events.k8s.io` | | The same |
+| `kube-system/device-taint-eviction-controller` `system:kube-scheduler` | `get` `list` `watch` | `devicetaintrules.resource.k8s.io` \
+    | | DRADeviceTaintRules |
+| `kube-system/device-taint-eviction-controller` | `patch` `update` | `devicetaintrules.resource.k8s.io/status` | | The same |
+| `system:nodes` `system:serviceaccounts` | `get` `list` `watch` | `clustertrustbundles.certificates.k8s.io` | | ClusterTrustBundle |
+| `kube-system/kube-apiserver-serving-clustertrustbundle-publisher` | `create` `delete` `list` `update` `watch` \
+    | `clustertrustbundles.certificates.k8s.io` | | The same |
+| `kube-system/kube-apiserver-serving-clustertrustbundle-publisher` | `create` `patch` `update` | `events` `events.events.k8s.io` | | The same |
+| `kube-system/kube-apiserver-serving-clustertrustbundle-publisher` | `attest` | `signers.certificates.k8s.io` \
+    | `*/kubernetes.io/kube-apiserver-serving` | The same |
+| `system:nodes` | `create` | `podcertificaterequests.certificates.k8s.io` | | PodCertificateRequest |
+| `kube-system/podcertificaterequestcleaner` | `delete` `get` `list` `watch` | `podcertificaterequests.certificates.k8s.io` | | The same |
+| `kube-system/storage-version-migrator-controller` | `list` `patch` | `*.*` | | StorageVersionMigrator |
+| `kube-system/storage-version-migrator-controller` | `get` | `customresourcedefinitions.apiextensions.k8s.io` | | The same |
+| `kube-system/storage-version-migrator-controller` | `patch` | `customresourcedefinitions.apiextensions.k8s.io/status` | | The same |
+| `kube-system/storage-version-migrator-controller` | `update` | `storageversionmigrations.storagemigration.k8s.io/status` | | The same |
 ";
 
 /// A rule of an identity. The namespace is empty if it holds in all.
