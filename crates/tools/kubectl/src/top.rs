@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::HashSet;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use clap::{Args, Subcommand};
 use coracle_api_meta::{Gvr, ObjectExt as _, Quantity, Value};
 use coracle_client::{DynamicApi, ListParams};
@@ -138,12 +138,13 @@ async fn nodes(connection: &Connection, options: &Options, of_capacity: bool) ->
 /// The metrics API cannot select by the fields of pods, so `fields` is applied to the pods themselves.
 async fn pod_metrics(connection: &Connection, namespace: &str, options: &Options, fields: &str) -> Result<Vec<Value>> {
     let mut metrics = load(connection, metrics_of(connection, "pods").await?, namespace, options).await?;
-    if !fields.is_empty() {
+    if !fields.is_empty() || metrics.is_empty() {
         let api = DynamicApi::namespaced(&connection.client, &Gvr::new("", "v1", "pods"), namespace);
         let params = ListParams::default().labels(&options.selector).fields(fields);
         let pods = api.list(&params).await.map_err(kubectl_error)?;
         let selected: HashSet<_> = pods.iter().map(|pod| (pod.namespace(), pod.name())).collect();
         metrics.retain(|pod| selected.contains(&(pod.namespace(), pod.name())));
+        ensure!(pods.is_empty() || !metrics.is_empty(), "error: metrics not available yet");
     }
     Ok(metrics)
 }

@@ -234,6 +234,9 @@ pub fn claim(text: &mut Text, object: &Value, related: &Related) {
         volumes.iter().any(|value| value.str_at(&["persistentVolumeClaim", "claimName"]) == object.name())
     };
     text.lines("Used By", related.pods.iter().filter(uses).map(|pod| pod.name().to_owned()).collect());
+    if !list(object, &["status", "conditions"]).is_empty() {
+        conditions(text, object, ("LastProbeTime", "lastProbeTime"));
+    }
 }
 
 pub fn volume(text: &mut Text, object: &Value) {
@@ -311,7 +314,7 @@ pub fn node(text: &mut Text, object: &Value, related: &Related) {
     text.lines("Taints", taints(object));
     text.field(0, "Unschedulable", is_true(object.at(&["spec", "unschedulable"])).to_string());
     lease(text, related);
-    node_conditions(text, object);
+    conditions(text, object, ("LastHeartbeatTime", "lastHeartbeatTime"));
     text.raw(0, "Addresses:");
     list(object, &["status", "addresses"])
         .iter()
@@ -364,13 +367,14 @@ fn lease(text: &mut Text, related: &Related) {
     }
 }
 
-fn node_conditions(text: &mut Text, object: &Value) {
+/// The last argument has the title and the field of the time at which a condition was checked.
+fn conditions(text: &mut Text, object: &Value, (title, checked): (&str, &str)) {
     text.raw(0, "Conditions:");
-    text.raw(0, "  Type\tStatus\tLastHeartbeatTime\tLastTransitionTime\tReason\tMessage");
+    text.raw(1, &format!("Type\tStatus\t{title}\tLastTransitionTime\tReason\tMessage"));
     text.raw(1, "----\t------\t-----------------\t------------------\t------\t-------");
     for value in list(object, &["status", "conditions"]) {
         let field = |name: &str| value.str_at(&[name]);
-        let heartbeat = format_time(field("lastHeartbeatTime"));
+        let heartbeat = format_time(field(checked));
         let since = format_time(field("lastTransitionTime"));
         let kind = field("type");
         let status = field("status");
