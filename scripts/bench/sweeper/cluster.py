@@ -80,7 +80,9 @@ class Cluster(Machine):
         self.execute(f"openssl req -new {key} -subj /CN=a -out request.pem".split())
         request = base64.b64encode(Path("request.pem").read_bytes()).decode()
         spec = {"request": request, "signerName": "example.test/signer", "usages": ["client auth"]}
-        write("role.json", [manifest("rbac.authorization.k8s.io/v1", "Role", "reconciled")])
+        role = manifest("rbac.authorization.k8s.io/v1", "Role", "reconciled")
+        role["metadata"]["namespace"] = "default"
+        write("role.json", [role])
         write("request.json", [manifest("certificates.k8s.io/v1", "CertificateSigningRequest", "new", spec=spec)])
 
         script = f"yes {LINE} | head -n {self.sizes['lines']}; exec sleep 1000000"

@@ -1,6 +1,6 @@
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
-metadata: {name: reader, labels: {tier: front}}
+metadata: {name: reader, namespace: default, labels: {tier: front}}
 rules: [{apiGroups: [""], resources: [pods, secrets], verbs: [get]}]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -15,7 +15,7 @@ aggregationRule: {clusterRoleSelectors: [{matchLabels: {part: one}}]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
-metadata: {name: readers}
+metadata: {name: readers, namespace: default}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: reader}
 subjects: [{kind: ServiceAccount, name: one, namespace: default}]
 ---

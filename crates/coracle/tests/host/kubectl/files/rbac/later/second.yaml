@@ -1,6 +1,6 @@
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
-metadata: {name: reader, labels: {tier: back, new: label}}
+metadata: {name: reader, namespace: default, labels: {tier: back, new: label}}
 rules: [{apiGroups: [""], resources: [pods], verbs: [get, list, watch]}]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -15,7 +15,7 @@ aggregationRule: {clusterRoleSelectors: [{matchLabels: {part: two}}]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
-metadata: {name: readers}
+metadata: {name: readers, namespace: default}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: reader}
 subjects: [{kind: ServiceAccount, name: two, namespace: default}]
 ---
