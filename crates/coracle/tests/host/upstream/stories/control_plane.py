@@ -139,13 +139,17 @@ class ControlPlane:
         return write_json(f"{self.name}.conf", config)
 
     def write_scheduler_configuration(self) -> str:
+        # The first score has changed since 1.34, and 1.34 does not have the second.
+        plugins = {
+            "multiPoint": {"disabled": [{"name": "NodeResourcesBalancedAllocation"}]},
+            "score": {"disabled": [{"name": "DynamicResources"}]},
+        }
         config = {
             "apiVersion": "kubescheduler.config.k8s.io/v1",
             "kind": "KubeSchedulerConfiguration",
             "clientConnection": {"kubeconfig": f"{self.name}.conf", "qps": 1000, "burst": 1000},
             "podMaxBackoffSeconds": 1,
-            # This score has changed since 1.34.
-            "profiles": [{"plugins": {"multiPoint": {"disabled": [{"name": "NodeResourcesBalancedAllocation"}]}}}],
+            "profiles": [{"plugins": plugins}],
         }
         return write_json(f"{self.name}-scheduler.json", config)
 

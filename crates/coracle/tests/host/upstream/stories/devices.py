@@ -97,7 +97,6 @@ def claim_spec(story: Story, driver: str, is_gated: bool) -> Object:
         return {"deviceClassName": story.name} | fields
 
     def exactly_or_first() -> Object:
-        # After 1.34, a node scores higher for an earlier alternative.
         alternatives = [request() | {"name": name} for name in ("best", "other")]
         return dice.weighted((3, {"exactly": request()}), (not is_gated, {"firstAvailable": alternatives}))
 
