@@ -11,7 +11,7 @@ use super::peer::{self, Clock};
 /// Fewer samples have no median worth the name.
 const SAMPLES_MIN: usize = 3;
 /// In place of the ratio of two figures whose ranges overlap.
-const NO_DIFFERENCE: &str = "no difference";
+const NOT_RESOLVED: &str = "not resolved";
 /// A release may be worse than the previous one by this factor.
 const LOSS_MAX: f64 = 1.1;
 
@@ -139,7 +139,7 @@ impl Figure<'_> {
             ours.text(self.unit),
             theirs.map(|theirs| format!("{}: {}", self.peer, theirs.text(self.unit))).unwrap_or_default(),
             if is_same {
-                NO_DIFFERENCE.to_owned()
+                NOT_RESOLVED.to_owned()
             } else {
                 ratio.filter(|it| it.is_finite()).map(number).unwrap_or_default()
             },
@@ -256,10 +256,10 @@ mod tests {
     }
 
     #[test]
-    fn overlapping_ranges_are_no_difference_and_meet_no_higher_target() {
+    fn overlapping_ranges_are_not_resolved_and_meet_no_higher_target() {
         let samples = "CPU\t1\tms\nCPU\t9\tms\tpeer\n".repeat(2) + "CPU\t5\tms\nCPU\t4\tms\tpeer\n";
         let table = table(&samples, None, &targets("CPU.ratio = 2")).expect("a table");
-        assert!(table.ends_with("| peer: 9 ms (4 to 9) | no difference | 2, **missed** | 3 | |\n"), "{table}");
+        assert!(table.ends_with("| peer: 9 ms (4 to 9) | not resolved | 2, **missed** | 3 | |\n"), "{table}");
     }
 
     #[test]

@@ -47,7 +47,7 @@ mod tests {
         let row = "| CPU | 1 ms (0.5 to 2) | peer: 2,000 ms | 2,000 | | 3 |\n";
         assert_eq!(replace(&page("old\n"), "a", row).expect("a block"), page(row));
         assert_eq!(ratio(&page(row), "a", "CPU"), Some(Summary { low: 1000.0, median: 2000.0, high: 4000.0 }));
-        let overlapping = page("| Rate | 3 requests/s (2 to 4) | peer: 4 requests/s (2 to 8) | no difference | 3 |\n");
+        let overlapping = page("| Rate | 3 requests/s (2 to 4) | peer: 4 requests/s (2 to 8) | not resolved | 3 |\n");
         assert_eq!(ratio(&overlapping, "a", "Rate"), Some(Summary { low: 0.25, median: 0.75, high: 2.0 }));
         assert_eq!(ratio(&page(row), "ab", "CPU"), None);
         assert!(replace(&page(""), "b", row).is_err());
