@@ -79,6 +79,7 @@ impl Problem {
 #[derive(Debug, Clone)]
 pub struct Host {
     root: PathBuf,
+    kubelet_root: Option<PathBuf>,
 }
 
 /// A spec with its origin.
@@ -100,7 +101,14 @@ impl Host {
     /// Returns a host whose files are below `root`.
     #[must_use]
     pub fn below(root: &Path) -> Self {
-        Self { root: root.to_owned() }
+        Self { root: root.to_owned(), kubelet_root: None }
+    }
+
+    /// Makes [`Self::resolve`] look for the files below `/var/lib/kubelet` in `kubelet_root`, if one is given. A driver
+    /// names its files as its own pod sees them, and on a host with several nodes each node has its own such directory.
+    #[must_use]
+    pub fn with_kubelet_root(self, kubelet_root: Option<&Path>) -> Self {
+        Self { kubelet_root: kubelet_root.map(Path::to_owned), ..self }
     }
 
     /// Returns the qualified names of all devices, such as `vendor.com/gpu=0`, in the order of their specs.
@@ -143,8 +151,12 @@ impl Host {
             let is_new_device = !applied.contains(&(source, device));
             let parts = [(is_new_spec, &spec.container_edits), (is_new_device, &spec.devices[device].container_edits)];
             for (_, part) in parts.into_iter().filter(|(is_new, _)| *is_new) {
-                self.check(&sources[source], part)?;
-                edits.push(part.clone());
+                let mut part = part.clone();
+                if let Some(root) = &self.kubelet_root {
+                    part.move_to_kubelet_root(root);
+                }
+                self.check(&sources[source], &part)?;
+                edits.push(part);
             }
             applied.push((source, device));
         }

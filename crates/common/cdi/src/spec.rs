@@ -231,6 +231,24 @@ impl Edits {
         mounts.chain(hooks.map(|hook| hook.path.as_path())).chain(nodes)
     }
 
+    /// Replaces `/var/lib/kubelet` by `root` in the paths on the host.
+    pub(crate) fn move_to_kubelet_root(&mut self, root: &Path) {
+        let moved = |path: &Path| {
+            let inner = path.strip_prefix("/var/lib/kubelet").ok()?;
+            (!path.starts_with(root)).then(|| root.join(inner))
+        };
+
+        for node in &mut self.device_nodes {
+            node.host_path = moved(node.host_path()).or(node.host_path.take());
+        }
+        let mounts = self.mounts.iter_mut().map(|mount| &mut mount.host_path);
+        for path in mounts.chain(self.hooks.iter_mut().map(|hook| &mut hook.path)) {
+            if let Some(new) = moved(path) {
+                *path = new;
+            }
+        }
+    }
+
     pub(crate) fn validate(&self) -> Result<(), String> {
         let ensure = |is_valid: bool, what: String| if is_valid { Ok(()) } else { Err(format!("invalid {what}")) };
         let is_access = |text: &str| text.chars().all(|letter| "rwm".contains(letter));

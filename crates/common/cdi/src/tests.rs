@@ -176,6 +176,25 @@ fn a_vendors_spec_wins_even_if_it_cannot_be_used() {
 }
 
 #[test]
+fn a_drivers_files_are_taken_from_its_own_node() {
+    let stand_in = StandIn::new();
+    let mount = |path: &str| format!("{{hostPath: {path}, containerPath: /a, options: [bind]}}");
+    let mounts = ["/var/lib/kubelet/plugins/a/info", "/var/lib/kubelet-other"].map(mount).join(", ");
+    let edits = format!("{{mounts: [{mounts}], deviceNodes: [{{path: /var/lib/kubelet/plugins/a/fifo}}]}}");
+    stand_in.write("/etc/cdi/a.yaml", &format!("kind: a.test/card\ndevices: [{{name: a, containerEdits: {edits}}}]"));
+    for path in ["/node-2/plugins/a/info", "/node-2/plugins/a/fifo", "/var/lib/kubelet-other"] {
+        stand_in.write(path, "");
+    }
+
+    let host = stand_in.host.clone().with_kubelet_root(Some(Path::new("/node-2")));
+    let all = host.resolve(&["a.test/card=a"]).unwrap();
+
+    let expected = ["/node-2/plugins/a/info", "/var/lib/kubelet-other", "/node-2/plugins/a/fifo"];
+    assert_eq!(Vec::from_iter(all.iter().flat_map(Edits::host_files)), expected.map(Path::new));
+    assert!(stand_in.resolve(&["a.test/card=a"]).contains("/var/lib/kubelet/plugins/a/info, which does not exist"));
+}
+
+#[test]
 fn amds_driver_is_enough() {
     let host = StandIn::new();
     for (node, minor, location) in [(0, 0, 0), (1, 129, 0xc300), (2, 130, 0x0400)] {

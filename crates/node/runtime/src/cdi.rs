@@ -15,7 +15,6 @@ use coracle_well_known::names::VISIBLE_GPUS;
 use crate::prepare::Prepared;
 use crate::spec::{ContainerSpec, DeviceSpec, HookSpec};
 
-const KUBELET_ROOT: &str = "/var/lib/kubelet";
 /// Older device plugins name their devices in annotations.
 const ANNOTATION_PREFIX: &str = "cdi.k8s.io/";
 const NO_OWN_GROUPS: &str = "without root, a container needs your own groups to open its device, and so cannot have \
@@ -31,7 +30,7 @@ pub(crate) fn inject(
     has_oci_runtime: bool,
     kubelet_root: Option<&Path>,
 ) -> coracle_cri::Result<()> {
-    let host = Host::real();
+    let host = Host::real().with_kubelet_root(kubelet_root);
     let is_cdi = |key: &str| key.starts_with(ANNOTATION_PREFIX);
     let annotated = config.annotations.iter().filter(|(key, _)| is_cdi(key));
     let annotated = annotated.flat_map(|(_, names)| names.split(',')).filter(|name| !name.is_empty());
@@ -40,14 +39,7 @@ pub(crate) fn inject(
     names.extend(visible.iter().map(String::as_str));
 
     let all = host.resolve(&names).map_err(|problem| problem.to_string());
-    let injected = all.and_then(|all| {
-        all.into_iter().try_for_each(|mut edits| {
-            if let Some(root) = kubelet_root {
-                move_to_kubelet_root(&mut edits, root);
-            }
-            apply(&edits, prepared)
-        })
-    });
+    let injected = all.and_then(|all| all.iter().try_for_each(|edits| apply(edits, prepared)));
     injected.map_err(|error| coracle_cri::Error::InvalidArgument(format!("CDI device injection failed: {error}")))?;
 
     if prepared.spec.process.keeps_groups && !config.linux.security_context.supplemental_groups.is_empty() {
@@ -60,24 +52,6 @@ pub(crate) fn inject(
         prepared.spec.annotations.retain(|key, _| !is_cdi(key));
     }
     Ok(())
-}
-
-/// A driver names its files as its own pod sees them. On a host with several nodes, `/var/lib/kubelet` is `root` there.
-fn move_to_kubelet_root(edits: &mut Edits, root: &Path) {
-    let moved = |path: &Path| {
-        let inner = path.strip_prefix(KUBELET_ROOT).ok()?;
-        (!path.starts_with(root)).then(|| root.join(inner))
-    };
-
-    for node in &mut edits.device_nodes {
-        node.host_path = moved(node.host_path()).or(node.host_path.take());
-    }
-    let mounts = edits.mounts.iter_mut().map(|mount| &mut mount.host_path);
-    for path in mounts.chain(edits.hooks.iter_mut().map(|hook| &mut hook.path)) {
-        if let Some(new) = moved(path) {
-            *path = new;
-        }
-    }
 }
 
 /// Returns the GPUs that the kubelet has granted with [`VISIBLE_GPUS`]. A container's own variable grants nothing.
@@ -185,23 +159,4 @@ fn device(node: &DeviceNode, spec: &ContainerSpec) -> Result<DeviceSpec, String>
     let gid = node.gid.unwrap_or(spec.process.gid);
     let (uid, gid) = spec.users.as_ref().map_or((uid, gid), |map| (map.uid(uid), map.gid(gid)));
     Ok(DeviceSpec { path, host_path, character, is_fifo, major, minor, mode, uid, gid })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_drivers_files_are_taken_from_its_own_node() {
-        let mount = |path: &str| coracle_cdi::Mount { host_path: path.into(), ..coracle_cdi::Mount::default() };
-        let fifo = DeviceNode { path: "/var/lib/kubelet/plugins/a/fifo".into(), ..DeviceNode::default() };
-        let mounts = ["/var/lib/kubelet/plugins/a/info", "/var/lib/kubelet-other", "/usr/lib"].map(mount).into();
-        let mut edits = Edits { mounts, device_nodes: vec![fifo], ..Edits::default() };
-
-        move_to_kubelet_root(&mut edits, Path::new("/node-2"));
-
-        let sources = Vec::from_iter(edits.mounts.iter().map(|mount| mount.host_path.as_path()));
-        assert_eq!(sources, ["/node-2/plugins/a/info", "/var/lib/kubelet-other", "/usr/lib"].map(Path::new));
-        assert_eq!(edits.device_nodes[0].host_path(), Path::new("/node-2/plugins/a/fifo"));
-    }
 }
