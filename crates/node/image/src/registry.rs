@@ -234,9 +234,7 @@ impl Session<'_> {
 
         let length = response.body().size_hint().exact().unwrap_or(layer.size);
         if !self.is_last && response.status() == StatusCode::OK && length != layer.size {
-            let error = Error::Corrupt(format!("layer {} has {length} bytes instead of {}", layer.digest, layer.size));
-            self.pass_over(&error);
-            return Err(error);
+            return Err(Error::Corrupt(format!("layer {} has {length} bytes instead of {}", layer.digest, layer.size)));
         }
         Ok(response)
     }
@@ -282,7 +280,11 @@ impl Session<'_> {
 pub(crate) struct Failures(BTreeMap<usize, (String, Error)>);
 
 impl Failures {
+    /// Also passes over a mirror that is at fault. One that only lacks the content is not, and a silent one is skipped.
     pub fn push(&mut self, session: &Session<'_>, error: Error) {
+        if !matches!(error, Error::NotFound(_) | Error::Denied(_)) && !session.is_silent() {
+            session.pass_over(&error);
+        }
         tracing::debug!(endpoint = session.endpoint.authority, %error, "registry request failed");
         self.0.insert(session.place, (session.endpoint.authority.clone(), error));
     }

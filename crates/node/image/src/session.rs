@@ -44,7 +44,7 @@ pub(crate) struct Session<'a> {
     /// Its place among the endpoints of the repository.
     pub place: usize,
     pub is_last: bool,
-    /// Whether this mirror has limited the rate or sent wrong content in this pull.
+    /// Whether this mirror has limited the rate, failed or sent wrong content in this pull.
     was_passed_over: AtomicBool,
     /// Whether no other endpoint could stand in for it then, so that it is waited for from now on.
     is_last_resort: AtomicBool,
@@ -91,8 +91,12 @@ impl<'a> Session<'a> {
 
     /// Whether this is a mirror that has never responded as a registry, and so is not worth another try in this pull.
     pub fn is_unreachable(&self) -> bool {
-        let is_silent = self.scheme.get().is_none() && self.unreachable.load(Ordering::Relaxed);
-        !self.is_last && (is_silent || self.is_no_registry.load(Ordering::Relaxed))
+        !self.is_last && (self.is_silent() || self.is_no_registry.load(Ordering::Relaxed))
+    }
+
+    /// Whether it has been asked, and has never responded.
+    pub fn is_silent(&self) -> bool {
+        self.scheme.get().is_none() && self.unreachable.load(Ordering::Relaxed)
     }
 
     /// Whether its failures are retried, instead of being left to the next endpoint.

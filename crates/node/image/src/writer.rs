@@ -116,7 +116,7 @@ pub(crate) fn append_entry(
     size: u64,
     content: impl Read,
 ) -> Result<()> {
-    let action = || format!("add /{} to a layer", String::from_utf8_lossy(&entry.path));
+    let action = || format!("add /{} to the archive", String::from_utf8_lossy(&entry.path));
     let path = [entry.path.as_slice(), if entry.kind == Kind::Directory { b"/" } else { b"" }].concat();
     let mut records = Vec::new();
     for (key, value) in [("path", &path), ("linkpath", &entry.link_target)] {

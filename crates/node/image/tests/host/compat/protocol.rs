@@ -183,6 +183,23 @@ async fn mirrors_and_redirect_targets_get_no_credentials() {
 }
 
 #[tokio::test]
+async fn a_mirror_that_fails_is_not_asked_for_the_rest_of_the_image() {
+    for (status, is_passed_over) in [(500, true), (200, true), (404, false)] {
+        let image = Image::simple();
+        let mirror = Mock::start(move |request| match request.method.as_str() {
+            "HEAD" => Response::from_image(&image, request),
+            _ => Response::new(status, "{}"),
+        });
+        let dir = tempfile::tempdir().unwrap();
+        write(&dir.path().join("certs.d/_default/hosts.toml"), format!("[host.'http://{}']", mirror.address));
+        pull_in(dir.path(), &Mock::serving(Image::simple()).image_name(), &me()).await.unwrap();
+
+        let was_asked = mirror.take_requests().iter().any(|request| request.target.contains("/blobs/"));
+        assert_eq!(was_asked, !is_passed_over, "{status}");
+    }
+}
+
+#[tokio::test]
 async fn skips_a_mirror_that_answers_with_a_web_page() {
     let registry = Mock::serving(Image::simple());
     let mirror = Mock::start(|_| Response::new(200, "<html>Closed</html>"));
