@@ -130,7 +130,7 @@ def judge(kinds: list[str], tell_batch: Callable[[list[Telling]], None], at_once
         for index in range(batches):
             batch = some[index * len(some) // batches : (index + 1) * len(some) // batches]
             tell_batch(batch)
-            differing = [str(it) for it in batch if it.unknown and not it.is_sabotaged]
+            differing = {str(it): it.unknown[0].report() for it in batch if it.unknown and not it.is_sabotaged}
             print(json.dumps({"retold" if batch[0].original else "told": len(batch), "differ": differing}), flush=True)
 
     def unused() -> list[Exemption]:

@@ -57,7 +57,7 @@ class Story:
         self.held: set[str] = set()
         self.versions = itertools.count(1)
 
-    def tell(self, plot: Callable[["Story"], None]) -> None:
+    def begin(self) -> None:
         self.create("Namespace", self.name, rest=0)
         account = path("ServiceAccount", self.name, "default")
         wait_until("pods are admitted", lambda: all(it.api.call("GET", account).code == 200 for it in self.planes))
@@ -66,7 +66,10 @@ class Story:
             label = {"metadata": {"labels": {"refuse": "pods.CREATE"}}}
             self.planes[1].api.call("PATCH", path("Namespace", name=self.name), label)
 
+    def tell(self, plot: Callable[["Story"], None]) -> None:
         try:
+            # A retelling ends at once if an earlier batch has answered all its questions.
+            self.begin()
             plot(self)
             self.end_faults()
             self.compare_events()
