@@ -15,6 +15,14 @@
 
 # Changed since 1.34.
 
+- reason: From 1.37, the condition PodReadyToStartContainers has a reason while a pod has no sandbox
+  example: pod-9
+  story: pod
+  steps: create \{.*
+  difference: condition PodReadyToStartContainers
+  upstream: 'False'
+  ours: False PodSandboxNotReady
+
 - reason: From 1.36, a Job that is suspended loses its start time
   example: job-6
   story: job
