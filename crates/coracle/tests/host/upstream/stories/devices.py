@@ -60,7 +60,7 @@ def allocate(story: Story, is_gated: bool) -> None:
     story.play(
         9,
         (9, add_pod),
-        (3, lambda: story.touch("delete", "exit 0")),
+        (3, lambda: story.touch("delete", "exit 0", spares=would_never_rest)),
         (1, pods.delete),
         (2, lambda: add_claim(dice.one(*CLAIMS))),
         (1, lambda: story.delete("ResourceClaim", dice.one(*CLAIMS), "Background")),
@@ -69,6 +69,11 @@ def allocate(story: Story, is_gated: bool) -> None:
         refuse="resourceclaims.CREATE",
         hold="Pod ResourceClaim",
     )
+
+
+def would_never_rest(verb: str, pod: Object) -> bool:
+    """Upstream never rests if a finished pod shares a claim: it reserves the claim for that pod, and releases it."""
+    return verb == "exit 0" and any(claim["name"] == "shared" for claim in pod["spec"]["resourceClaims"])
 
 
 def device(story: Story, name: str, is_gated: bool) -> Object:

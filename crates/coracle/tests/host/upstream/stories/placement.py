@@ -166,6 +166,8 @@ def nominations(story: Story) -> None:
     dice = story.dice
     pods = Pods(story)
     gated: list[str] = []
+    # When it starts, the scheduler of 1.34 overlooks the nominations of gated pods. That of 1.37 does not.
+    story.may_restart = False
 
     def nominate(name: str, node: str | None) -> None:
         def action(plane: ControlPlane, _: View) -> Answer:

@@ -15,6 +15,8 @@ from view import RESYNC_LABEL, View
 
 Action = Callable[[ControlPlane, View], Answer | None]
 Condition = Callable[[View], bool]
+# Whether a verb must not be done to an object.
+Spares = Callable[[str, Object], bool]
 Choice = tuple[int, Callable[[], object]]
 
 # How long both clusters must be unchanged, and how much longer if they differ. Upstream collects pods every 20 s.
@@ -48,6 +50,8 @@ class Story:
             view.namespace = self.name
         self.restart: Outage | None = restart
         self.restarts_next = False
+        # Without this, the controllers restart only after the story's last step.
+        self.may_restart = True
         self.compares = True
         # Whether upstream goes on with the story's other work while it cannot create a pod.
         self.works_without_pods = True
@@ -246,13 +250,14 @@ class Story:
 
         self.do("tick", action, rest)
 
-    def touch(self, *verbs: str, kind: str = "Pod", rest: float | None = None) -> None:
+    def touch(self, *verbs: str, kind: str = "Pod", rest: float | None = None, spares: Spares | None = None) -> None:
         """Does one of the verbs to one object: the same in both clusters, as far as objects can be told apart."""
         verb = self.dice.one(*verbs)
         place = self.dice.random()
 
         def pick(view: View) -> Object | None:
-            items = sorted((it for it in view.all(kind) if kind != "Pod" or is_running(it)), key=view.rank)
+            candidates = [it for it in view.all(kind) if not (spares and spares(verb, it))]
+            items = sorted((it for it in candidates if kind != "Pod" or is_running(it)), key=view.rank)
             return items[int(place * len(items))] if items else None
 
         def action(plane: ControlPlane, view: View) -> Answer | None:
@@ -322,7 +327,7 @@ class Story:
             elif fault == "node" and self.nodes:
                 self.fail_nodes()
 
-            self.restarts_next = step == restart_step
+            self.restarts_next = step == restart_step and self.may_restart
             if fault == "refuse" and refuse and not self.restarts_next:
                 self.refuse(self.dice.one(*refuse.split()), action)
             else:
