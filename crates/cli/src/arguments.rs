@@ -106,13 +106,28 @@ pub enum Command {
 
 /// Parses a command line. A request for help is an error too, which [`report_usage_error`] prints.
 pub fn parse(arguments: &[String]) -> Result<(Arguments, ArgMatches), clap::Error> {
-    let matches = Arguments::command().try_get_matches_from(arguments).or_else(|error| match arguments.get(1) {
-        Some(name) if coracle_engine_cli::images::Command::has_subcommand(name) => {
-            coracle_engine_cli::retry_with_boolean_values(Arguments::command(), arguments, error)
+    let command = || command_for(arguments);
+    let matches = command().try_get_matches_from(arguments).or_else(|error| {
+        if is_for_images(arguments) {
+            coracle_engine_cli::retry_with_boolean_values(command(), arguments, error)
+        } else {
+            Err(error)
         }
-        _ => Err(error),
     })?;
     Ok((Arguments::from_arg_matches(&matches)?, matches))
+}
+
+/// Returns the commands that parsing needs. Building all of them would be half of the work of a short command for images.
+fn command_for(arguments: &[String]) -> clap::Command {
+    if is_for_images(arguments) {
+        coracle_engine_cli::images::Command::augment_subcommands(clap::Command::new("coracle"))
+    } else {
+        Arguments::command()
+    }
+}
+
+fn is_for_images(arguments: &[String]) -> bool {
+    arguments.get(1).is_some_and(|name| coracle_engine_cli::images::Command::has_subcommand(name))
 }
 
 /// Adds the keys of a command's configuration file to its flags, and removes the upstream flags that it has no use for.
@@ -171,5 +186,17 @@ pub fn report_usage_error(arguments: &[String], error: &clap::Error) -> ExitCode
     match root.try_get_matches_from_mut(arguments) {
         Err(grouped) => crate::wrong_command::explain(grouped, &root, words).exit(),
         Ok(_) => error.exit(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_for_images_is_parsed_without_the_other_commands() {
+        let line = ["coracle", "tag", "a", "b"].map(str::to_owned);
+        assert!(command_for(&line).find_subcommand("up").is_none());
+        assert!(matches!(parse(&line).expect("a valid line").0.command, Command::Images(_)));
     }
 }

@@ -13,7 +13,7 @@ use crate::http::{Request, Response, decode};
 
 pub(crate) fn list(service: &Service, request: &mut Request, _: &str) -> Result<Response> {
     let networks = service.engine.find_networks(&request.query.filters()?)?;
-    let described = networks.iter().map(|network| Ok(service.engine.inspect_network(network)?));
+    let described = networks.iter().map(|network| Ok(service.engine.summarize_network(network)?));
     Ok(Response::json(200, &json!(described.collect::<Result<Vec<_>>>()?)))
 }
 

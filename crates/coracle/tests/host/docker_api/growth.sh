@@ -20,12 +20,15 @@ paths=('/containers/json?all=1' '/containers/json?all=1&size=1' '/system/df?type
 declare -A few
 for index in 1 2 3; do add "$index"; done
 for path in "${paths[@]}"; do few[$path]=$(read_by "$path"); done
+networks=$(read_by /networks)
 
 for index in $(seq 4 30); do add "$index"; done
 for path in "${paths[@]}"; do
     many=$(read_by "$path")
     ((many <= 12 * ${few[$path]})) || fail "$path has read ${few[$path]} bytes, and then $many"
 done
+many=$(read_by /networks)
+((many <= networks + 1000)) || fail "/networks, which shows no container, has read $networks bytes, and then $many"
 exits 0 '"RefCount":1[,}]' api GET '/system/df?type=volume'
 
 # The sweep must run or excuse each command and route.

@@ -12,9 +12,18 @@ use crate::{
 impl Engine {
     /// Describes a network and the containers that run on it.
     pub fn inspect_network(&self, network: &Network) -> Result<Value> {
+        self.describe_network(network, self.network_users(network)?)
+    }
+
+    /// Describes a network for a list. As Docker's lists do, it leaves `Containers` empty, and so reads no container.
+    pub fn summarize_network(&self, network: &Network) -> Result<Value> {
+        self.describe_network(network, Vec::new())
+    }
+
+    fn describe_network(&self, network: &Network, users: Vec<Container>) -> Result<Value> {
         let config = &network.config;
         let mut containers = BTreeMap::new();
-        for container in self.network_users(network)? {
+        for container in users {
             let attachment = container.status.attachments.iter().find(|it| it.network == config.name);
             let address = |is_ipv4: bool| {
                 let found = attachment.and_then(|it| it.addresses.iter().find(|it| it.ip.is_ipv4() == is_ipv4));
