@@ -324,7 +324,30 @@
   ours: 'null'
   ends: The new pod has taken the room in only one cluster
 
+- reason: Upstream counts a deleted pod as failed, and also completes its Job if that pod succeeds before its finalizer is removed
+  example: job-263144439
+  story: job
+  steps: '.*-clean.*"refuse": "pods.UPDATE"\}+\n(delete|evict) Pod .*'
+  difference: Job\.status\.conditions\.SuccessCriteriaMet\.reason
+  upstream: CompletionsReached
+  ours: 'null'
+  also:
+  - [Job\.status\.conditions\.SuccessCriteriaMet\.\w+, \*|True|SuccessCriteriaMet|Reached expected number of succeeded pods, 'null']
+  - [Job\.status\.(active|ready), null|0, '1']
+  - [Job\.status\.terminating, '1', '0']
+  - [Pod\.metadata\.deletion(GracePeriodSeconds|Timestamp), \*|3600, 'null']
+  - [Pod\.metadata\.finalizers, 'null', '\["=batch.kubernetes.io/job-tracking"\]']
+  ends: Only upstream's Job has ended
+
 # Races of upstream that it decides one way too often for a retelling to show the other.
+
+- reason: A deleted pod of a Job that has met its goal counts as failed only if it ends before the next sync, which upstream delays by a second
+  example: job-263144441
+  story: job
+  steps: '.*"podReplacementPolicy": "Failed".*\nexit 0 Pod .*\n(delete|evict) Pod .*'
+  difference: Job\.status\.failed
+  upstream: '2'
+  ours: '1'
 
 - reason: Upstream keeps the reason DeploymentResumed if its write of NewReplicaSetCreated meets a conflict
   example: deployment-808351306
