@@ -115,9 +115,9 @@ class Story:
         plot.insert(first, self.kill_server)
 
         for twin in self.twins:
-            # As if Coracle's kubelet ignored the readiness gates.
+            # As if Coracle's kubelet never called a pod Ready.
             gates = {"readinessGates": [{"conditionType": "example.com/never"}]}
-            twin.create(self.life.spec | (gates if self.telling.is_sabotaged and twin.node == "theirs" else {}))
+            twin.create(self.life.spec | (gates if self.telling.is_sabotaged and twin.node == "ours" else {}))
         self.telling.steps.append(f"create {json.dumps(self.life.spec)}")
         try:
             self.settle()
