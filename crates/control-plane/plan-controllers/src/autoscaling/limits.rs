@@ -109,8 +109,9 @@ impl ScaleHistory {
                 current.max(lowest).min(highest)
             }
         };
+        // As upstream does, an HPA without a behavior forgets sooner, so a window that is added later starts almost empty.
+        let age_max = if behavior.is_some() { HISTORY_AGE_MAX.max(down) } else { down };
         // Only the latest record of each count matters, so a short sync period does not push the others out.
-        let age_max = HISTORY_AGE_MAX.max(down);
         self.recommendations.retain(|(at, replicas)| *replicas != proposed && since(*at, now) <= age_max);
         self.recommendations.push((now, proposed));
         let reported = if behavior.is_some() && proposed >= current { UP_STABILIZED } else { DOWN_STABILIZED };
@@ -194,5 +195,23 @@ fn without_rules(range: &Range, desired: i32) -> (i32, ReasonMessage) {
         (upper, reported)
     } else {
         (desired, WITHIN)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_window_that_is_added_later_does_not_reach_back_beyond_the_default_window() {
+        let at = |seconds| Timestamp::from_second(seconds).unwrap();
+        let default = Duration::from_secs(300);
+        let mut history = ScaleHistory::default();
+        history.stabilize(None, default, 2, 2, at(0));
+        history.stabilize(None, default, 2, 8, at(400));
+
+        let rules = HPAScalingRules { stabilization_window_seconds: Some(3000), ..HPAScalingRules::default() };
+        let behavior = HorizontalPodAutoscalerBehavior { scale_up: Some(rules), ..Default::default() };
+        assert_eq!(history.stabilize(Some(&behavior), default, 4, 8, at(410)), (8, None));
     }
 }
