@@ -41,6 +41,14 @@
   also:
   - [StatefulSet\.status\.currentReplicas, 'null', \d+]
 
+- reason: From 1.37, a StatefulSet with OnDelete and no history loses its old revision once no pod has it
+  example: statefulset-136425516
+  story: statefulset
+  steps: '.*OnDelete.*"revisionHistoryLimit": 0.*\{"replicas": 0\}.*'
+  difference: ControllerRevision exists
+  upstream: 'true'
+  ours: 'false'
+
 - reason: In 1.36, the scheduler leaves a victim alone that is being deleted already
   example: scheduling-24551285
   story: scheduling
@@ -199,7 +207,9 @@
   upstream: STORY\.n\d
   ours: STORY\.n\d
   also:
-  - [Pod\.status\.conditions\.PodScheduled\.reason, Unschedulable, SchedulerError]
+  # If the node is deleted while the scheduler is down, Coracle has no failed attempt to report.
+  - [Pod\.status\.conditions\.PodScheduled\.reason, Unschedulable, SchedulerError|null]
+  - [Pod\.status\.conditions\.PodScheduled\.(lastTransitionTime|observedGeneration|status|type), \*|true|False|PodScheduled, 'null']
   ends: The provisioner would make the volume for different nodes
 
 # Upstream's oddities.
@@ -213,7 +223,8 @@
   ours: Unschedulable
   also:
   - [Pod\.status\.conditions\.PodScheduled\.lastTransitionTime, 'null', \*]
-  - [Pod\.status\.conditions\.PodScheduled\.observedGeneration, 'null', 'true']
+  # The deletion of a pod raises its generation.
+  - [Pod\.status\.conditions\.PodScheduled\.observedGeneration, 'null', true|false]
   - [Pod\.status\.conditions\.PodScheduled\.status, 'null', 'False']
   - [Pod\.status\.conditions\.PodScheduled\.type, 'null', PodScheduled]
 
@@ -348,6 +359,14 @@
   difference: Job\.status\.failed
   upstream: '2'
   ours: '1'
+
+- reason: A failing Job that is deleted ends when its last pod is orphaned, unless it is gone before a sync that upstream delays by a second
+  example: cronjob-136425518
+  story: cronjob
+  steps: '.*"backoffLimit": 0.*\nfail .*\ndelete Job app-.*'
+  difference: Event CronJob Normal MissingJob
+  upstream: 'true'
+  ours: 'false'
 
 - reason: Upstream keeps the reason DeploymentResumed if its write of NewReplicaSetCreated meets a conflict
   example: deployment-808351306

@@ -88,7 +88,8 @@ class Story:
 
         def missing() -> list[Difference]:
             events = self.views[0].certain_events - self.views[-1].events - self.telling.excused_events()
-            return [Difference(f"Event {event}", True, False) for event in events]
+            only_ours = ", ".join(sorted(self.views[-1].events - self.views[0].events))
+            return [Difference(f"Event {event}", True, False, detail=only_ours) for event in events]
 
         questions = [it for it in self.telling.questions() if is_event(it)]
         end = time.monotonic() + PATIENCE_SECONDS
