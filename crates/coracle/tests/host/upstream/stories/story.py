@@ -29,7 +29,7 @@ SHORT_STEPS = 3
 # After such a difference, the same step would not do the same in both clusters.
 DECISIVE = re.compile(r" exists|^Response|^Pod\.(spec.nodeName|status.phase)|deletionTimestamp|ownerRef|spec\.replicas")
 # Upstream leaves the status or the endpoints of these outdated after some changes, until their next sync.
-RESYNCED = ("DaemonSet", "StatefulSet", "ReplicaSet", "Job", "CronJob", "PodDisruptionBudget", "Service")
+RESYNCED = ("DaemonSet", "StatefulSet", "Deployment", "ReplicaSet", "Job", "CronJob", "PodDisruptionBudget", "Service")
 TRIGGER_TIME = "last-change-trigger-time"
 FINALIZER = "example.com/hold"
 FAILURE_TAINTS = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
@@ -161,7 +161,8 @@ class Story:
         found: list[Difference] = []
         compared = 0.0
         beats: set[float] = set()
-        resynced: set[int] = set()
+        # The last change before each side's resync.
+        resynced: dict[int, float] = {}
         while True:
             time.sleep(0.5)
             changed = max(started, *(view.changed for view in self.views))
@@ -185,14 +186,15 @@ class Story:
             # A resync would remove the trigger time.
             if idle <= rest + REST_SECONDS or (new and all(TRIGGER_TIME in it.what for it in new)):
                 continue
-            if 0 not in resynced:
+            # Upstream can be outdated again after it has collected pods.
+            if resynced.get(0) != changed:
                 self.telling.slow_steps.add(step)
                 self.resync(0, RESYNCED)
-                resynced.add(0)
+                resynced[0] = changed
             if 1 not in resynced and any(it.what == "PodDisruptionBudget.status.expectedPods" for it in found):
                 # In both clusters, a budget reads the replicas of its workloads only when it or a pod changes.
                 self.resync(1, ("PodDisruptionBudget",))
-                resynced.add(1)
+                resynced[1] = changed
 
     def answer_questions(self) -> None:
         values = {("Pods created", "", ""): self.views[0].pods_created, ("Restless", "", ""): False}
@@ -207,7 +209,7 @@ class Story:
         self.telling.answer(values)
 
     def resync(self, side: int, kinds: tuple[str, ...]) -> None:
-        label = {"metadata": {"labels": {RESYNC_LABEL: str(len(self.telling.steps))}}}
+        label = {"metadata": {"labels": {RESYNC_LABEL: str(time.monotonic_ns())}}}
         for kind in kinds:
             for item in self.views[side].all(kind):
                 self.planes[side].api.call("PATCH", path(kind, self.name, item["metadata"]["name"]), label)
