@@ -320,7 +320,6 @@ fn mark_pods(view: &View<'_>, now: Timestamp, plan: &mut Plan) {
         let patch = json!({"metadata": {"uid": pod.uid()}, "status": {"conditions": [{
             "type": "Ready",
             "status": "False",
-            "observedGeneration": pod.metadata.generation,
             "lastTransitionTime": seconds(now),
         }]}});
         plan.push_independent(Action::strategic(&**pod, "status", patch));
@@ -454,6 +453,9 @@ mod tests {
             plan(&View { pods: &pods, ..view(&node, at(heartbeat)) }, at(61)).to_string().contains("Node is not ready")
         };
         assert!(marks(0) && !marks(60));
+
+        // As upstream's, the condition keeps the generation that the kubelet has seen.
+        assert!(!plan(&View { pods: &pods, ..view(&node, at(0)) }, at(61)).to_string().contains("observedGeneration"));
     }
 
     #[test]
