@@ -21,7 +21,7 @@ from verdict import EXEMPTIONS, Exemption, Telling, retell
 
 T = TypeVar("T")
 # An exemption for a race of upstream does not show in every telling of its example.
-EXAMPLE_TELLINGS_MAX = 4
+EXAMPLE_TELLINGS_MAX = 10
 
 
 class Diverged(Exception):

@@ -379,6 +379,16 @@
   - [Deployment\.status\.conditions\.Progressing\.message, Deployment is resumed, Created new replica set "\S+"]
   - [Deployment\.status\.conditions\.Progressing\.status, Unknown, 'True']
 
+- reason: Upstream ends unscheduled old pods up to 20 s later, so Recreate counts their end as progress before it creates the ReplicaSet
+  example: deployment-136425521
+  story: deployment
+  steps: '.*"type": "Recreate".*\nhold each Pod\n.*PATCH \S+/deployments/app \{"spec": \{"template".*'
+  difference: Deployment\.status\.conditions\.Progressing\.reason
+  upstream: NewReplicaSetCreated
+  ours: ReplicaSetUpdated
+  also:
+  - [Deployment\.status\.conditions\.Progressing\.message, Created new replica set "\S+", ReplicaSet "\S+" is progressing\.]
+
 - reason: A foreground deletion does not wait for a dependent that does not block it, which may then keep its reference
   example: garbage-650333714
   story: garbage
