@@ -14,7 +14,8 @@ use crate::{Options, Revision, StoreError, jump};
 /// A read is retried if the writer removes a file meanwhile.
 const ATTEMPTS_MAX: usize = 5;
 /// How long a reader waits until the writer has replaced damaged files.
-const REPAIR_TIME_MAX: Duration = Duration::from_secs(30);
+/// The writer of an idle store wakes only every 30 s.
+const REPAIR_TIME_MAX: Duration = Duration::from_secs(60);
 const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A store as read from disk.

@@ -72,8 +72,17 @@ async fn a_reader_that_finds_damage_has_the_files_written_again() {
             file.write_all_at(&[0xff; 16], 104).expect("damage");
         }
 
-        let export = Embedded::read(&dir, &options()).expect("a repaired store");
-        assert_eq!(export.count(), 3, "{names:?}");
+        let reader = std::thread::spawn({
+            let dir = dir.clone();
+            move || Embedded::read(&dir, &options()).expect("a repaired store").count()
+        });
+        // Without writes, the store would notice the request only at its next timer.
+        wait_for_async("the reader has finished", WAIT_MAX, async || {
+            put(&store, "pods", "small", "x", Durability::Synced).await;
+            reader.is_finished()
+        })
+        .await;
+        assert_eq!(reader.join().expect("the reader"), 3, "{names:?}");
         store.close().await;
         assert_complete(&dir, names[0]);
     }
