@@ -2,6 +2,7 @@
 
 pub(super) mod backup;
 mod health;
+mod notices;
 mod raise;
 mod restart;
 
@@ -73,6 +74,9 @@ pub async fn run(options: Options) -> Result<ExitCode> {
 
     let plan = make_plan(&cluster, &options).await?;
     say!("{}", render(&plan));
+    if options.dry_run && !options.rollback && coracle_upgrade::notices::apply_to(&plan) {
+        notices::print(&client, &data_dir).await?;
+    }
     let blocked = names(&plan, |action| matches!(action, Action::Blocked(_)));
     ensure!(blocked.is_empty(), "nothing was changed, because of these nodes: {blocked}");
 

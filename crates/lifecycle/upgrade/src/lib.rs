@@ -17,6 +17,7 @@ mod cluster;
 pub mod guard;
 mod intent;
 mod node;
+pub mod notices;
 pub mod offered;
 mod plan;
 mod protocol;

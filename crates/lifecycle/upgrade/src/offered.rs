@@ -3,7 +3,8 @@
 //! The old release cannot know what the new one refuses, and the dry run is all that it asks of the new one. It shows only
 //! the error of that run, so each check fails with its remedy.
 //!
-//! A check for an entry of the changelog's "What you must do" belongs in [`check_node`] or [`check_cluster`].
+//! A check for an entry of the changelog's "What you must do" belongs in [`check_node`] or [`check_cluster`] if the upgrade
+//! must wait for its remedy, and otherwise in [`crate::notices`].
 
 use anyhow::{Context as _, Result, bail, ensure};
 use coracle_api_meta::{Gvr, ObjectExt as _, Value};
@@ -89,7 +90,7 @@ async fn check_routes(client: &Client) -> Result<()> {
     Ok(())
 }
 
-fn shortened(mut items: Vec<String>, shown_max: usize) -> String {
+pub(crate) fn shortened(mut items: Vec<String>, shown_max: usize) -> String {
     let count = items.len();
     if count > shown_max {
         items.truncate(shown_max);

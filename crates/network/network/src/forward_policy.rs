@@ -73,10 +73,21 @@ pub(crate) async fn prepare(
     }
 }
 
+/// Returns whether a cluster of release 0.8.0 has turned forwarding on, so that this release will set the policy.
+#[must_use]
+pub fn awaits_adoption(state_dir: &Path) -> bool {
+    let journal = Journal::peek(state_dir);
+    FAMILIES.into_iter().any(|family| is_undecided(&journal, family))
+}
+
+fn is_undecided(journal: &Journal, family: Family) -> bool {
+    journal.has_turned_on(family) && journal.decision(family).is_none()
+}
+
 /// Sets the policy where a cluster of release 0.8.0 has turned forwarding on, which recorded no decision.
 pub(crate) async fn adopt(host: &dyn HostNet, journal: &mut Journal) -> Result<(), Error> {
     for family in FAMILIES {
-        if journal.has_turned_on(family) && journal.decision(family).is_none() {
+        if is_undecided(journal, family) {
             set(host, family, journal).await?;
         }
     }

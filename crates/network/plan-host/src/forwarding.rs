@@ -62,6 +62,14 @@ impl Exceptions {
     }
 }
 
+/// Returns the links between which the policy ends the routing: those with an address that are not Coracle's.
+#[must_use]
+pub fn separated_links(host: &Host) -> Vec<String> {
+    let links = host.links.iter().filter(|link| link.kind != LinkKind::Loopback);
+    let addressed = links.filter(|link| host.addresses.iter().any(|address| address.link == link.name));
+    addressed.map(|link| link.name.clone()).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -82,6 +90,12 @@ mod tests {
             let chain = Chain { policy, has_own_rules };
             assert_eq!(chain.needs_repair(was_dropping), expected, "{chain:?}, {was_dropping}");
         }
+    }
+
+    #[test]
+    fn the_policy_separates_only_foreign_links_with_an_address() {
+        let host = host("eth0 192.0.2.5/24; wg0 10.8.0.2/24; unplugged eth1; own 10.244.0.0/24");
+        assert_eq!(separated_links(&host), ["eth0", "wg0"]);
     }
 
     #[test]

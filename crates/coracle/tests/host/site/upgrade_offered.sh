@@ -9,7 +9,15 @@ dry_run() { "$@" --data-dir data --resolv-conf= --dry-run 2>&1; }
 echo '{"apiVersion": "v1", "kind": "Node", "metadata": {"name": "old", "annotations": {"coracle.local/agent": "0.7.0"}}}' |
   kubectl create -f -
 (! dry_run "$offered" up) | grep 'node old: its release is older than .*: upgrade the cluster to .* first'
-kubectl delete node old
+
+# A cluster with a node of the last release is told which changed defaults concern it.
+kubectl annotate node old --overwrite coracle.local/agent=0.8.0
+kubectl create rolebinding dev --clusterrole view --group dev
+coracle upgrade good --dry-run --exclude-nodes old >notices
+grep '^Notice: `history` and `undo` .*: Group dev\.$' notices
+grep '^Notice: Other machines' notices
+(! grep 'stop routing' notices)
+kubectl delete node/old rolebinding/dev
 
 # The record of a pod that release 0.5.0 has started, on an added node.
 kubectl run early --image absent --image-pull-policy Never
