@@ -220,6 +220,7 @@ fn resolv_conf_flag_replaces_the_hosts_file() {
 }
 
 #[test]
+#[ignore = "slow: scripts/test-slow runs it"]
 fn failed_first_start_leaves_no_dns_process() {
     on_private_host(|options| {
         // The start fails at its last step, the query to cluster DNS.

@@ -17,6 +17,7 @@ const INIT: &str = "init --foreground --control-plane-endpoint 192.0.2.11 --load
     --audit-policy-file audit.json --audit-log-path audit.log";
 
 #[test]
+#[ignore = "slow: scripts/test-slow runs it"]
 fn a_full_cluster_starts_repairs_itself_and_is_upgraded() -> Result<()> {
     with_machines(|hosts| {
         std::fs::write(hosts[0].machine.dir().join("audit.json"), objects::AUDIT_POLICY)?;

@@ -6,7 +6,7 @@ mod image;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use coracle_testkit::{Lab, busybox_files, coracle_binary, isolated_command, modes_to_run, write_layout};
+use coracle_testkit::{Lab, busybox_files, coracle_binary, isolated_command, write_layout};
 
 use crate::rootless::User;
 
@@ -46,10 +46,9 @@ fn status_and_why_report_the_true_health() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow: scripts/test-slow runs it"]
 fn each_outage_is_named_until_it_is_repaired() -> Result<()> {
-    let groups = modes_to_run(["new_pods", "risks no_place used_up cut_off hung_proxy hung_store"]);
-    let variables = format!("OUTAGES='{}'", Vec::from_iter(groups).join(" "));
-    run(&laptop(&Lab::new()?)?, "env", &format!("{variables}\n{}", include_str!("outages.sh")))
+    run(&laptop(&Lab::new()?)?, "env", include_str!("outages.sh"))
 }
 
 #[test]

@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # The rows of the table of outages that need real nodes. The crate `status` has the other rows, and checks that each code has one.
-# Outages that do not disturb each other happen together, because some show only after a delay. $OUTAGES names the groups to run.
+# Outages that do not disturb each other happen together, because some show only after a delay.
 
 holds() { grep -qF -- "$2" "$1"; }
 
@@ -391,7 +391,7 @@ hung_store() {
   exits 1 '' grep Unhealthy <(kubectl get componentstatuses)
 }
 
-for group in $OUTAGES; do "$group"; done
+for group in new_pods risks no_place used_up cut_off hung_proxy hung_store; do "$group"; done
 
 kill "$server" && wait "$server"
 exits 1 'is not running' status
