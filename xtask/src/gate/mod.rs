@@ -52,31 +52,33 @@ pub fn run(options: &Options) -> Result<()> {
     succeed(Command::new(root.join("scripts/setup")).arg("--slow"))?;
     succeed(&mut Command::new(root.join("scripts/build-old-releases")))?;
 
+    let tests_commit = clean_head(&root)?;
     let candidate = match &options.packages {
         Some(packages) => Candidate::unpack(&packages.canonicalize().context("--packages")?, &dir)?,
-        None => Candidate::of_checkout(&root, &dir)?,
+        None => Candidate::of_checkout(&tests_commit, &dir)?,
     };
     let path = std::path::absolute(options.record.clone().unwrap_or_else(|| dir.join("record.txt")))?;
-    let record = Record::open(&path, options.resume, &candidate.commit)?;
+    let build = plan::build(&candidate.commit, &tests_commit);
+    let record = Record::open(&path, options.resume, &build)?;
     let list = output(nextest(&root, "list").args(["--message-format=json"]))?;
     let tests = plan::tests(&coracle_json::from_str(&list)?);
     ensure!(!tests.is_empty(), "cargo-nextest lists no tests");
 
     let mut chosen = plan::left(&tests, &record.passed);
-    chosen.retain(|test| !plan::needs_fix(test, &record.failed, &candidate.commit));
+    chosen.retain(|test| !plan::needs_fix(test, &record.failed, &build));
     chosen.retain(|test| options.filters.is_empty() || options.filters.iter().any(|part| test.name.contains(part)));
     println!("Running {} tests on commit {}, with CORACLE_TEST_SEED={}.", chosen.len(), candidate.commit, record.seed);
     for is_slow in [false, true] {
         let tier = Vec::from_iter(chosen.iter().copied().filter(|test| test.is_slow == is_slow));
-        run_tests(&root, &candidate, &path, record.seed, &tier)?;
+        run_tests(&root, &candidate, &build, &path, record.seed, &tier)?;
     }
 
     let record = Record::read(&path)?;
-    report(&tests, &record, &candidate.commit);
+    report(&tests, &record, &build);
     result::check_passed(&tests, &record)?;
 
     let version = version_of(&candidate.binary)?;
-    let tests_commit = clean_head(&root)?;
+    ensure!(clean_head(&root)? == tests_commit, "the checkout has changed while the tests ran");
     let subject = result::Subject { version: &version, commit: &candidate.commit, tests_commit: &tests_commit };
     results_page::write("gate", &result::block(&tests, &record, &subject))?;
     println!("The gate has passed. Commit its result in {}.", results_page::PATH);
@@ -93,23 +95,22 @@ fn clean_head(root: &Path) -> Result<String> {
 }
 
 /// Prints the results so far.
-fn report(tests: &[Test], record: &Record, commit: &str) {
+fn report(tests: &[Test], record: &Record, build: &str) {
     let Record { passed, failed, .. } = record;
-    passed.iter().for_each(|(commit, tests)| println!("{} tests have passed on commit {commit}.", tests.len()));
-    for (commit, line) in plan::passed_when_repeated(passed, failed) {
-        println!("Passed only when repeated, on commit {commit}: {line}");
+    passed.iter().for_each(|(build, tests)| println!("{} tests have passed with {build}.", tests.len()));
+    for (recovery, line) in plan::recoveries(passed, failed) {
+        println!("{recovery}: {line}");
     }
 
     for test in plan::left(tests, passed) {
-        let state = if plan::needs_fix(test, failed, commit) { "Failed twice, and needs a fix" } else { "Not passed" };
+        let state = if plan::needs_fix(test, failed, build) { "Failed twice, and needs a fix" } else { "Not passed" };
         println!("{state}: {}", test.line());
     }
 }
 
 impl Candidate {
     /// Builds the packages of the commit that is checked out, unless an earlier run has.
-    fn of_checkout(root: &Path, dir: &Path) -> Result<Self> {
-        let head = clean_head(root)?;
+    fn of_checkout(head: &str, dir: &Path) -> Result<Self> {
         let packages = dir.join("packages");
         // The checksums are written last.
         let built = packages.join("SHA256SUMS").exists().then(|| Self::unpack(&packages, dir)).transpose()?;
@@ -150,7 +151,7 @@ fn nextest(root: &Path, verb: &str) -> Command {
 }
 
 /// Runs the tests of one tier. The record tells which have passed, so a failure is no error here.
-fn run_tests(root: &Path, candidate: &Candidate, record: &Path, seed: u32, tests: &[&Test]) -> Result<()> {
+fn run_tests(root: &Path, candidate: &Candidate, build: &str, record: &Path, seed: u32, tests: &[&Test]) -> Result<()> {
     let Some(first) = tests.first() else { return Ok(()) };
     let mut command = nextest(root, "run");
     command.arg(if first.is_slow { "--profile=slow" } else { "--profile=host" });
@@ -168,7 +169,7 @@ fn run_tests(root: &Path, candidate: &Candidate, record: &Path, seed: u32, tests
     command.env("CORACLE_TEST_MODES", "all");
     command.env("HOSTILE_INPUTS", HOSTILE_INPUTS).env("GROWTH_PAIRS", GROWTH_PAIRS);
     command.env("CORACLE_TEST_BINARY", &candidate.binary).env("CORACLE_TEST_PACKAGES", &candidate.packages);
-    command.env("CORACLE_TEST_RECORD", record).env("CORACLE_TEST_COMMIT", &candidate.commit);
+    command.env("CORACLE_TEST_RECORD", record).env("CORACLE_TEST_BUILD", build);
     command.env("CORACLE_TEST_TIMES", root.join("target/gate/times.tsv"));
     command.status().map(drop).context("run cargo-nextest")
 }

@@ -1,6 +1,7 @@
 //! Decides which tests belong to the gate, which of them are left, and whether a run continues an earlier one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 use anyhow::{Result, bail};
 use coracle_json::Value;
@@ -23,8 +24,36 @@ const LEFT_OUT: [&str; 4] = [
 /// A test that has failed may be repeated once on the same build.
 const FAILURES_MAX: usize = 2;
 
-/// A line `BINARY TEST` for each pass or each failure, by the commit of the packages that the test ran on.
+/// A line `BINARY TEST` for each pass or each failure, by the [`build`] that the test ran on.
 pub(super) type Results = BTreeMap<String, Vec<String>>;
+
+/// Names a build by the commit of its packages, and the commit of the tests that run on them.
+pub(super) fn build(packages: &str, tests: &str) -> String {
+    format!("{packages}+{tests}")
+}
+
+/// Returns the two commits of a [`build`].
+pub(super) fn commits(build: &str) -> (&str, &str) {
+    build.split_once('+').unwrap_or((build, build))
+}
+
+/// What has changed between a test's failure and its pass.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Recovery {
+    Nothing,
+    Tests,
+    Packages,
+}
+
+impl fmt::Display for Recovery {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Nothing => "Failed, and passed when repeated without any change",
+            Self::Tests => "Failed, and passed after a change of the tests",
+            Self::Packages => "Failed, and passed after a change of Coracle",
+        })
+    }
+}
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Test {
@@ -53,9 +82,9 @@ pub(super) struct Resume {
 }
 
 impl Resume {
-    /// Returns whether the unfinished run, in which `passed` have passed, goes on with `commit`.
-    pub fn continues(self, passed: &Results, commit: &str) -> Result<bool> {
-        if !self.restart && !self.after_fix && !passed.contains_key(commit) && !passed.is_empty() {
+    /// Returns whether the unfinished run, in which `passed` have passed, goes on with `build`.
+    pub fn continues(self, passed: &Results, build: &str) -> Result<bool> {
+        if !self.restart && !self.after_fix && !passed.contains_key(build) && !passed.is_empty() {
             bail!("a run of another commit is unfinished: continue it with --after-fix, or pass --restart");
         }
         Ok(!self.restart)
@@ -82,16 +111,25 @@ pub(super) fn left<'a>(tests: &'a [Test], passed: &Results) -> Vec<&'a Test> {
     tests.iter().filter(|test| !passed.values().any(|lines| lines.contains(&test.line()))).collect()
 }
 
-/// Returns whether `test` has used up its one repetition on `commit`.
-pub(super) fn needs_fix(test: &Test, failed: &Results, commit: &str) -> bool {
-    failed.get(commit).into_iter().flatten().filter(|line| **line == test.line()).count() >= FAILURES_MAX
+/// Returns whether `test` has used up its one repetition on `build`.
+pub(super) fn needs_fix(test: &Test, failed: &Results, build: &str) -> bool {
+    failed.get(build).into_iter().flatten().filter(|line| **line == test.line()).count() >= FAILURES_MAX
 }
 
-/// Returns the commit and the line of each test that has both failed and passed on one build.
-pub(super) fn passed_when_repeated<'a>(passed: &'a Results, failed: &Results) -> Vec<(&'a str, &'a str)> {
-    let passes =
-        passed.iter().flat_map(|(commit, lines)| lines.iter().map(move |line| (commit.as_str(), line.as_str())));
-    passes.filter(|(commit, line)| failed.get(*commit).into_iter().flatten().any(|it| it == line)).collect()
+/// Returns the line of each test that has failed in this run and then passed, with the least change after any of its failures.
+pub(super) fn recoveries<'a>(passed: &'a Results, failed: &Results) -> BTreeSet<(Recovery, &'a str)> {
+    let recovery = |passed_on: &str, line: &String| {
+        // The record also has the failures of earlier runs.
+        let failures = failed.iter().filter(|(build, lines)| passed.contains_key(*build) && lines.contains(line));
+        let changes = failures.map(|(failed_on, _)| match commits(failed_on).0 == commits(passed_on).0 {
+            true if failed_on == passed_on => Recovery::Nothing,
+            true => Recovery::Tests,
+            false => Recovery::Packages,
+        });
+        changes.min()
+    };
+    let passes = passed.iter().flat_map(|(build, lines)| lines.iter().map(move |line| (build, line)));
+    passes.filter_map(|(build, line)| Some((recovery(build, line)?, line.as_str()))).collect()
 }
 
 #[cfg(test)]
@@ -121,15 +159,28 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_test_is_repeated_once_for_each_build_and_listed() {
+    fn a_failed_test_is_repeated_once_for_each_build() {
         let test = Test { binary: "host".to_owned(), name: "a".to_owned(), is_slow: false };
         let on = |commit: &str, times| Results::from([(commit.to_owned(), vec![test.line(); times])]);
         assert!(!needs_fix(&test, &on("old", 1), "old"));
         assert!(needs_fix(&test, &on("old", 2), "old"));
         assert!(!needs_fix(&test, &on("old", 2), "new"));
+    }
 
-        assert_eq!(passed_when_repeated(&on("old", 1), &on("old", 1)), [("old", "host a")]);
-        assert_eq!(passed_when_repeated(&on("new", 1), &on("old", 2)), []);
+    #[test]
+    fn only_a_test_that_nobody_has_changed_has_passed_when_repeated() {
+        let on = |build: &str| (build.to_owned(), vec!["host a".to_owned()]);
+        let passed = Results::from([("p1+t1".to_owned(), Vec::new()), ("p2+t2".to_owned(), Vec::new()), on("p2+t3")]);
+        for (failed_on, expected) in [
+            (&["p2+t3"][..], Some(Recovery::Nothing)),
+            (&["p2+t2"], Some(Recovery::Tests)),
+            (&["p1+t1"], Some(Recovery::Packages)),
+            (&["p1+t1", "p2+t3"], Some(Recovery::Nothing)),
+            (&["earlier+run"], None),
+        ] {
+            let failed = Results::from_iter(failed_on.iter().map(|build| on(build)));
+            assert_eq!(recoveries(&passed, &failed).first().map(|(it, _)| *it), expected, "{failed_on:?}");
+        }
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! The one file that a run of the gate needs to continue, on any machine.
 //!
-//! Its lines are `seed NUMBER`, `passed COMMIT BINARY TEST`, `failed COMMIT BINARY TEST`, `build COMMIT` for each build
-//! that the run has accepted, and `finished`. `scripts/test-runner` appends the lines of tests.
+//! Its lines are `seed NUMBER`, `passed BUILD BINARY TEST`, `failed BUILD BINARY TEST`, `build BUILD` for each build
+//! that the run has accepted, and `finished`. A build is the commit of the packages, `+`, and the commit of the tests.
+//! `scripts/test-runner` appends the lines of tests.
 
 use std::fs;
 use std::hash::{BuildHasher as _, RandomState};
@@ -22,19 +23,19 @@ pub(super) struct Record {
 }
 
 impl Record {
-    /// Continues the run in the file with the build of `commit`, or begins one.
-    pub fn open(path: &Path, resume: Resume, commit: &str) -> Result<Self> {
+    /// Continues the run in the file with `build`, or begins one.
+    pub fn open(path: &Path, resume: Resume, build: &str) -> Result<Self> {
         let exists = path.try_exists()?;
         let mut record = if exists { Self::read(path)? } else { Self::default() };
         let can_continue = exists && (!record.is_finished || resume.after_fix);
-        if !(can_continue && resume.continues(&record.passed, commit)?) {
+        if !(can_continue && resume.continues(&record.passed, build)?) {
             // The failures stay, because a new run must not give a test more attempts on the same build.
             record.passed.clear();
             record.seed = (RandomState::new().hash_one(()) >> 33) as u32;
         }
 
         record.is_finished = false;
-        record.passed.entry(commit.to_owned()).or_default();
+        record.passed.entry(build.to_owned()).or_default();
         record.write(path)?;
         Ok(record)
     }
@@ -55,10 +56,10 @@ impl Record {
     /// Replaces the file in one step.
     pub fn write(&self, path: &Path) -> Result<()> {
         let mut lines = vec![format!("seed {}", self.seed)];
-        lines.extend(self.passed.keys().map(|commit| format!("build {commit}")));
+        lines.extend(self.passed.keys().map(|build| format!("build {build}")));
         for (outcome, results) in [("failed", &self.failed), ("passed", &self.passed)] {
-            for (commit, tests) in results {
-                lines.extend(tests.iter().map(|test| format!("{outcome} {commit} {test}")));
+            for (build, tests) in results {
+                lines.extend(tests.iter().map(|test| format!("{outcome} {build} {test}")));
             }
         }
         if self.is_finished {
@@ -78,11 +79,11 @@ impl Record {
     fn add(&mut self, line: &str) -> Option<()> {
         match Vec::from_iter(line.splitn(3, ' '))[..] {
             ["seed", seed] => self.seed = seed.parse().ok()?,
-            ["build", commit] => {
-                self.passed.entry(commit.to_owned()).or_default();
+            ["build", build] => {
+                self.passed.entry(build.to_owned()).or_default();
             }
-            ["passed", commit, test] => self.passed.entry(commit.to_owned()).or_default().push(test.to_owned()),
-            ["failed", commit, test] => self.failed.entry(commit.to_owned()).or_default().push(test.to_owned()),
+            ["passed", build, test] => self.passed.entry(build.to_owned()).or_default().push(test.to_owned()),
+            ["failed", build, test] => self.failed.entry(build.to_owned()).or_default().push(test.to_owned()),
             ["finished"] => self.is_finished = true,
             _ => return None,
         }

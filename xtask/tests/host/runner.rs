@@ -25,7 +25,7 @@ fn only_a_test_that_has_exited_with_0_is_recorded_as_passed() {
         // A job in the background inherits an ignored SIGINT.
         let mut runner = Command::new("env");
         runner.args(["--default-signal=INT", RUNNER, "./host-1"]).current_dir(&dir).process_group(0);
-        runner.env("CORACLE_TEST_RECORD", "record").env("CORACLE_TEST_COMMIT", "a1");
+        runner.env("CORACLE_TEST_RECORD", "record").env("CORACLE_TEST_BUILD", "a1");
         runner.env("NEXTEST_BINARY_ID", "binary").env("NEXTEST_TEST_NAME", "test");
         let status = runner.env("CORACLE_TEST_TIMES", "times").status().expect("the runner");
 
