@@ -10,6 +10,8 @@ use super::peer::{self, Clock};
 
 /// Fewer samples have no median worth the name.
 const SAMPLES_MIN: usize = 3;
+/// From so many samples on, a range is the median's confidence interval. That of all samples would only grow with their number.
+const SAMPLES_FOR_INTERVAL: usize = 15;
 /// In place of the ratio of two figures whose ranges overlap.
 const NOT_RESOLVED: &str = "not resolved";
 /// A release may be worse than the previous one by this factor.
@@ -172,7 +174,7 @@ impl Summary {
         Some((Self { low: value(low)?, median: value(median)?, high: value(high)? }, unit))
     }
 
-    /// Returns the ratio of the medians, with the lowest and the highest ratio of any two samples.
+    /// Returns the ratio of the medians, with the lowest and the highest ratio that the ranges allow.
     pub fn divided_by(self, other: Self) -> Self {
         Self { low: self.low / other.high, median: self.median / other.median, high: self.high / other.low }
     }
@@ -187,7 +189,11 @@ impl Summary {
         let mut sorted = samples.to_vec();
         sorted.sort_by(f64::total_cmp);
         let last = sorted.len() - 1;
-        Self { low: sorted[0], median: f64::midpoint(sorted[last / 2], sorted[last.div_ceil(2)]), high: sorted[last] }
+        let median = f64::midpoint(sorted[last / 2], sorted[last.div_ceil(2)]);
+        // The true median's rank has a standard deviation of half the root of the count. The range reaches two of those to each side.
+        let is_outside = |rank: &usize| 2 * rank < last && (last - 2 * rank).pow(2) >= 4 * sorted.len();
+        let cut = (0..last).take_while(is_outside).last().filter(|_| sorted.len() >= SAMPLES_FOR_INTERVAL).unwrap_or(0);
+        Self { low: sorted[cut], median, high: sorted[last - cut] }
     }
 
     fn of_enough(samples: &[f64]) -> Result<Self> {
@@ -218,6 +224,15 @@ pub fn number(value: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn many_samples_have_the_confidence_interval_of_their_median() {
+        // The ranks are those of the tables of the sign test.
+        for (count, low, high) in [(14, 1.0, 14.0), (15, 4.0, 12.0), (21, 6.0, 16.0), (50, 18.0, 33.0)] {
+            let summary = Summary::of(&Vec::from_iter((1..=count).map(f64::from)));
+            assert_eq!((summary.low, summary.high), (low, high), "{count}");
+        }
+    }
 
     #[test]
     fn a_loss_of_more_than_a_tenth_against_the_previous_release_is_marked() {

@@ -24,11 +24,8 @@ pub struct Options {
     /// Measures this binary instead of building one, even on a busy machine, and only prints the tables.
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
-    /// Measures this binary of a package instead of building it, and rewrites the tables.
+    /// Measures this binary of `cargo build --release` instead of building it, and rewrites the tables.
     #[arg(long, value_name = "FILE", conflicts_with = "binary")]
-    packaged: Option<PathBuf>,
-    /// Measures this binary of `cargo build --release`, and rewrites the tables.
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["binary", "packaged"])]
     release: Option<PathBuf>,
     /// Also runs this binary of an earlier release, in turns, and prints how the two compare. Build it in the same way.
     #[arg(long, value_name = "FILE")]
@@ -44,14 +41,13 @@ pub fn run(options: &Options) -> Result<()> {
     let catalog = Catalog::parse(&fs::read_to_string(root.join("scripts/bench/benchmarks.toml"))?)?;
     let chosen = catalog.choose(&options.names)?;
     let publishes = options.binary.is_none();
-    let given = [&options.binary, &options.packaged, &options.release].into_iter().find_map(Clone::clone);
+    let given = options.binary.clone().or_else(|| options.release.clone());
     let is_one_run = chosen.len() == 1 && given.is_some();
     ensure!(options.samples.is_none() || is_one_run, "--samples needs one benchmark, and the binary that was measured");
-    let binary = std::path::absolute(given.map_or_else(crate::dist::training::build, Ok)?)?;
+    let binary = std::path::absolute(given.map_or_else(|| crate::dist::build("release", None), Ok)?)?;
     let previous = options.previous.as_ref().map(fs::canonicalize).transpose().context("--previous")?;
-    let kind = if options.release.is_some() { "`--release` build" } else { "package" };
     let commit = publishes.then(|| crate::dist::commit_of(&binary)).transpose()?;
-    let build = commit.map(|commit| format!("the {kind} of commit {}", &commit[..8]));
+    let build = commit.map(|commit| format!("the `--release` build of commit {}", &commit[..8]));
 
     let mut failed = Vec::new();
     for benchmark in chosen {

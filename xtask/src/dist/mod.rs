@@ -4,7 +4,7 @@ mod architecture;
 mod image;
 mod notices;
 mod system;
-pub mod training;
+mod training;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -67,7 +67,7 @@ pub fn run(options: &Options) -> Result<()> {
     let binary = match &options.binary {
         Some(binary) => binary.clone(),
         None if options.trains() => training::build()?,
-        None => executable_of(&build_messages(&options.profile, options.arch)?)?,
+        None => build(&options.profile, options.arch)?,
     };
     let out = options.out.clone().unwrap_or_else(|| workspace().join("target/dist"));
     package(&std::path::absolute(binary)?, &about, &std::path::absolute(out)?)
@@ -131,6 +131,11 @@ fn executable_of(messages: &str) -> Result<PathBuf> {
         message["executable"].as_str().map(PathBuf::from)
     };
     messages.lines().rev().find_map(executable).context("cargo built no executable")
+}
+
+/// Builds the binary without training it, and returns its path.
+pub fn build(profile: &str, architecture: Option<Architecture>) -> Result<PathBuf> {
+    executable_of(&build_messages(profile, architecture)?)
 }
 
 /// Builds the binary and returns cargo's messages, one JSON object per line.
