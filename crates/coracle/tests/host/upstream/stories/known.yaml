@@ -313,19 +313,6 @@
   also:
   - [s\d lastState, 'null', terminated Completed 0]
 
-- reason: Upstream leaves the status of a StatefulSet outdated while it is being deleted and its revisions are orphans
-  example: statefulset-650333729
-  story: statefulset
-  steps: .*hold each StatefulSet.*DELETE \S+/statefulsets/app \S+ "Orphan".*
-  difference: StatefulSet\.status\.replicas
-  upstream: '[1-9]'
-  ours: '0'
-  also:
-  - [StatefulSet\.status\.availableReplicas, '[1-9]', '0']
-  - [StatefulSet\.status\.(current|ready|updated)Replicas, '[1-9]', 'null']
-  - [StatefulSet\.status\.(current|update)Revision, 'app-v\d+-[a-z-]+', 'app-(v\d+-[a-z-]+|\*)']
-  - [StatefulSet\.status\.observedGeneration, 'false', 'true']
-
 - reason: Upstream overlooks the anti-affinity of a nominated pod if the new pod has no rules of its own
   example: scheduling-650333759
   story: scheduling
