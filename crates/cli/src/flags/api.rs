@@ -107,7 +107,7 @@ pub struct ApiFlags {
     #[arg(weakened_by(Change::Removed, "the audit log stays in the data directory"))]
     #[arg(in_backup = InBackup::Listed)]
     audit_log_path: Option<PathBuf>,
-    /// Maximum number of days to keep rotated audit logs; 0 for no limit [default: 366 with --audit-log-path, otherwise 0].
+    /// Maximum number of days to keep rotated audit logs; 0 for no limit [default: 0].
     #[arg(long, value_name = "DAYS")]
     #[arg(in_backup = InBackup::Restored)]
     audit_log_maxage: Option<u32>,

@@ -49,7 +49,7 @@ impl Settings {
             chosen_request_timeout: given("request-timeout"),
             audit_policy: given("audit-policy-file"),
             audit_log: given("audit-log-path"),
-            audit_days_max: limit("audit-log-maxage", audit.days.into()),
+            audit_days_max: limit("audit-log-maxage", 0),
             audit_files_max: limit("audit-log-maxbackup", audit.files as u64),
             audit_megabytes_max: limit("audit-log-maxsize", audit.megabytes),
         }

@@ -131,8 +131,6 @@ pub(crate) struct Loaded {
 /// How much of the audit log is kept. 0 means no limit.
 #[derive(Debug, Clone, Copy)]
 pub struct AuditLimits {
-    /// `--audit-log-maxage`.
-    pub days: u32,
     /// `--audit-log-maxbackup`.
     pub files: usize,
     /// `--audit-log-maxsize`.
@@ -144,11 +142,7 @@ impl AuditLimits {
     /// cluster has that log. Source: the flags of kube-apiserver.
     #[must_use]
     pub fn defaults(is_chosen: bool) -> Self {
-        if is_chosen {
-            Self { days: 366, files: 100, megabytes: 100 }
-        } else {
-            Self { days: 0, files: 2, megabytes: 10 }
-        }
+        if is_chosen { Self { files: 100, megabytes: 100 } } else { Self { files: 2, megabytes: 10 } }
     }
 }
 
@@ -445,10 +439,11 @@ impl ApiOptions {
             audit.policy = Some(policy.with_context(|| format!("--audit-policy-file {}", path.display()))?);
         }
         // As upstream, 0 means no limit.
-        let AuditLimits { days, files, megabytes } = self.audit_limits();
+        let AuditLimits { files, megabytes } = self.audit_limits();
         audit.file_bytes_max = if megabytes == 0 { u64::MAX } else { megabytes.saturating_mul(1 << 20) };
         audit.rotated_files_max = if files == 0 { usize::MAX } else { files };
-        audit.age_max = (days > 0).then(|| DAY.saturating_mul(days));
+        // Upstream's default of 366 days would delete the logs of a user who has asked to keep all files.
+        audit.age_max = self.audit_log_maxage.filter(|days| *days > 0).map(|days| DAY.saturating_mul(days));
         audit.webhook = self.audit_webhook.webhook()?;
         Ok(audit)
     }
@@ -456,7 +451,6 @@ impl ApiOptions {
     fn audit_limits(&self) -> AuditLimits {
         let defaults = AuditLimits::defaults(self.audit_log_path.is_some() || self.audit_log_maxage.is_some());
         AuditLimits {
-            days: self.audit_log_maxage.unwrap_or(defaults.days),
             files: self.audit_log_maxbackup.unwrap_or(defaults.files),
             megabytes: self.audit_log_maxsize.unwrap_or(defaults.megabytes),
         }
@@ -688,7 +682,7 @@ mod tests {
         };
         let path = || Some(dir.path().join("own.log"));
         assert_eq!(limits(None, None, None), (None, 2, 10));
-        assert_eq!(limits(path(), None, None), (Some(DAY * 366), 100, 100));
+        assert_eq!(limits(path(), None, None), (None, 100, 100));
         assert_eq!(limits(None, Some(30), None), (Some(DAY * 30), 100, 100));
         assert_eq!(limits(path(), Some(0), Some(5)), (None, 5, 100));
     }
