@@ -55,6 +55,19 @@ c reset --keep-engine=false --yes
 prints '' nft list tables
 prints 0 cat /proc/sys/net/ipv4/ip_forward
 
+# The owner's own chain of that name keeps its priority. Without a hook, it can have no policy.
+echo 'table ip filter { chain FORWARD { type filter hook forward priority 10; }; }' | nft -f -
+load
+c run --rm busybox ping -c 1 -W 20 198.51.100.2
+prints no reaches public 198.51.100.2
+c reset --keep-engine=false --yes
+eventually 'priority filter . 10; policy accept' nft list ruleset
+echo 'flush ruleset; table ip filter { chain FORWARD { }; }' | nft -f -
+load
+exits 125 'rename the chain' c run --rm busybox true
+c reset --keep-engine=false --yes
+nft flush ruleset
+
 # Where `iptables` is the legacy variant, the owner's rules are there.
 cp -a /etc/alternatives alternatives
 ln -sf "$(command -v iptables-legacy)" alternatives/iptables

@@ -5,7 +5,7 @@
 
 use coracle_nft::{ChainHook, Family, Hook, Verdict};
 use coracle_plan_host::forwarding::{Chain, Exceptions, Policy};
-use nix::libc::{EBUSY, NFT_META_IIFNAME, NFT_META_OIFNAME};
+use nix::libc::{EBUSY, NF_INET_FORWARD, NFT_META_IIFNAME, NFT_META_OIFNAME};
 
 use super::classify::classify;
 use super::plan::{self, OWN_POLICY, Side};
@@ -13,7 +13,7 @@ use super::{legacy, nftables, openings};
 use crate::error::Context as _;
 use crate::netlink::nftables::Transaction;
 use crate::netlink::{Exprs, Nftables};
-use crate::{Result, iptables};
+use crate::{Error, Result, iptables};
 
 const TABLE: &str = "filter";
 const FORWARD: &str = "FORWARD";
@@ -33,9 +33,9 @@ pub(in crate::kernel) async fn read(connection: &Nftables, family: Family) -> Re
 
 /// Appends the rules that are missing, and then sets the policy.
 pub(in crate::kernel) async fn set_drop(connection: &Nftables, family: Family, exceptions: &Exceptions) -> Result<()> {
-    let chain = read_chain(connection, family).await?.unwrap_or_default();
+    let chain = read_chain(connection, family).await?;
     let mut missing = rules(exceptions);
-    missing.retain(|rule| !chain.has_rule(&rule.comment));
+    missing.retain(|rule| !chain.as_ref().is_some_and(|chain| chain.has_rule(&rule.comment)));
 
     if iptables::is_legacy() {
         let legacy = legacy::Family::of(family);
@@ -46,7 +46,17 @@ pub(in crate::kernel) async fn set_drop(connection: &Nftables, family: Family, e
     }
 
     let mut transaction = Transaction::new(family.into(), TABLE);
-    transaction.ensure_chain(FORWARD, ChainHook::filter(Hook::Forward, 0));
+    match chain.map(|chain| chain.hook) {
+        None => transaction.ensure_chain(FORWARD, ChainHook::filter(Hook::Forward, 0)),
+        // The owner may have given it another priority.
+        Some(Some(_)) => {}
+        Some(None) => {
+            return Err(Error::Invalid(format!(
+                "the chain {FORWARD} of the nftables table {TABLE} lacks the hook `forward`, so it cannot have the policy \
+                 DROP: rename the chain, or turn IP forwarding on yourself"
+            )));
+        }
+    }
     for rule in &missing {
         transaction.append_rule(FORWARD, rule.matches().counter().verdict(&Verdict::Accept), Some(&rule.comment));
     }
@@ -56,7 +66,7 @@ pub(in crate::kernel) async fn set_drop(connection: &Nftables, family: Family, e
 
 /// Undoes [`set_drop`] on a chain that had the policy `found`.
 pub(in crate::kernel) async fn restore(connection: &Nftables, family: Family, found: Policy) -> Result<()> {
-    let Some(chain) = read_chain(connection, family).await? else { return Ok(()) };
+    let Some(chain) = read_chain(connection, family).await?.filter(|chain| chain.hook.is_some()) else { return Ok(()) };
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
     let is_ufws = ufw_drops(&chain, &read("/etc/ufw/ufw.conf"), &read("/etc/default/ufw"));
     let found = if is_ufws { Policy::Drop } else { found };
@@ -119,7 +129,8 @@ async fn read_chain(connection: &Nftables, family: Family) -> Result<Option<plan
         let classified = classify(&rule.expressions, None);
         plan::Rule { handle: rule.handle, action: classified.action, comment: rule.comment.or(classified.comment) }
     });
-    Ok(Some(plan::Chain { hook: Some(plan::Hook::Forward), policy_drop: info.policy_drop, rules: rules.collect() }))
+    let hook = (info.filter_hook == Some(NF_INET_FORWARD as u32)).then_some(plan::Hook::Forward);
+    Ok(Some(plan::Chain { hook, policy_drop: info.policy_drop, rules: rules.collect() }))
 }
 
 fn rules(exceptions: &Exceptions) -> Vec<Accept<'_>> {
