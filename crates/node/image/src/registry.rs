@@ -59,11 +59,6 @@ impl<'a> Repository<'a> {
         for session in self.turns(by_tag) {
             match self.resolve_at(session).await {
                 Ok(resolved) => return Ok(resolved),
-                // A mistyped name must not wait for a mirror's rate limit.
-                Err(error @ (Error::NotFound(_) | Error::Denied(_))) if session.is_last => {
-                    failures.push(session, error);
-                    break;
-                }
                 Err(error) => failures.push(session, error),
             }
         }

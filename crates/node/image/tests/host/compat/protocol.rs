@@ -131,31 +131,28 @@ async fn a_mirror_that_limits_the_rate_is_asked_once_if_another_endpoint_respond
         write(&dir.path().join("certs.d/_default/hosts.toml"), format!("[host.'http://{}']", mirror.address));
         pull_in(dir.path(), &Mock::serving(Image::simple()).image_name(), &me()).await.unwrap();
         assert_eq!(mirror.take_requests().len(), 1);
-
-        let empty = Mock::start(|_| Response::new(404, ""));
-        let error = pull_in(dir.path(), &empty.image_name(), &me()).await.unwrap_err();
-        assert!(error.contains(&format!("mirror {}: ", mirror.address)) && error.contains("429"), "{error}");
-        assert_eq!(mirror.take_requests().len(), 1);
     }
 }
 
 #[tokio::test]
-async fn a_mirror_that_limits_the_rate_is_waited_for_if_the_registry_fails() {
-    let image = Image::simple();
-    let mut count = 0;
-    let mirror = Mock::start(move |request| {
-        count += 1;
-        if count % 3 == 0 {
-            Response::from_image(&image, request)
-        } else {
-            Response::new(429, "").header("retry-after", 0)
-        }
-    });
-    let registry = Mock::start(|_| Response::new(503, "").header("retry-after", 3600));
-    let dir = tempfile::tempdir().unwrap();
-    write(&dir.path().join("certs.d/_default/hosts.toml"), format!("[host.'http://{}']", mirror.address));
-    pull_in(dir.path(), &registry.image_name(), &me()).await.unwrap();
-    assert_eq!(registry.take_requests().len(), 1);
+async fn a_mirror_that_limits_the_rate_is_waited_for_if_the_registry_fails_or_lacks_the_image() {
+    for status in [503, 404] {
+        let image = Image::simple();
+        let mut count = 0;
+        let mirror = Mock::start(move |request| {
+            count += 1;
+            if count % 3 == 0 {
+                Response::from_image(&image, request)
+            } else {
+                Response::new(429, "").header("retry-after", 0)
+            }
+        });
+        let registry = Mock::start(move |_| Response::new(status, "").header("retry-after", 3600));
+        let dir = tempfile::tempdir().unwrap();
+        write(&dir.path().join("certs.d/_default/hosts.toml"), format!("[host.'http://{}']", mirror.address));
+        pull_in(dir.path(), &registry.image_name(), &me()).await.unwrap();
+        assert!(status == 404 || registry.take_requests().len() == 1);
+    }
 }
 
 #[tokio::test]
