@@ -30,6 +30,12 @@ diff -r tree back
 c cp base:/tmp/new - | tar -xO | grep -qx new
 tar -c tree | c cp - base:/data
 prints leaf c exec base cat /data/tree/sub/leaf
+# A hard link cannot lead into a volume.
+mkdir -p linked/data linked/tmp
+echo twice > linked/data/name
+ln linked/data/name linked/tmp/name
+c cp linked/. base:/
+prints $'twice\ntwice' c exec base sh -c 'cat /data/name /tmp/name && rm /tmp/name'
 exits 1 'base:/missing: no such file' c cp base:/missing .
 exits 1 '^coracle: missing: no such file' c cp missing base:/
 exits 1 'cannot copy a directory' c cp tree base:/tmp/new

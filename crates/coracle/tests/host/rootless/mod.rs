@@ -98,6 +98,9 @@ fn an_ordinary_user_builds_deploys_and_resets() -> Result<()> {
     ensure!(address.starts_with("172.25."), "a container at {address} hides a network of the real host");
     let refused = user.sh("! coracle run -d --rm -p 80:8080 web:1")?;
     ensure!(refused.contains("ip_unprivileged_port_start=80"), "{refused}");
+    let copied = user.sh("! tar -c -C /dev null -C \"$PWD/../context\" Dockerfile | coracle cp - web:/")?;
+    ensure!(copied.contains("null: only root can create devices"), "{copied}");
+    user.sh("coracle cp web:/Dockerfile - | tar -t")?;
     // Nothing that is written there would outlast the namespaces.
     for command in ["run --rm -v /var/lib/data:/data web:1 true", "save -o /var/lib/web.tar web:1"] {
         let refused = user.sh(&format!("! coracle {command}"))?;

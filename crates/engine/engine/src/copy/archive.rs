@@ -57,7 +57,8 @@ impl Unpack {
                 continue;
             }
             let kind = entry.header().entry_type();
-            if self.is_confined && matches!(kind, EntryType::Char | EntryType::Block) {
+            let creates_devices = !self.is_confined && !coracle_host::rootless::is_active();
+            if !creates_devices && matches!(kind, EntryType::Char | EntryType::Block) {
                 first_device.get_or_insert(name);
                 continue;
             }
@@ -82,8 +83,11 @@ impl Unpack {
         // The writer fails if the padding is not read.
         io::copy(&mut rest, &mut io::sink())?;
 
-        let problem =
-            "devices are not created on the host; all else was copied, and the destination `-` gives a whole archive";
+        let problem = if self.is_confined {
+            "devices are not created on the host; all else was copied, and the destination `-` gives a whole archive"
+        } else {
+            "only root can create devices; all else was copied"
+        };
         first_device.map_or(Ok(()), |name| Err(invalid(&name, problem)))
     }
 
@@ -143,7 +147,13 @@ impl Unpack {
     /// Creates a file or a link that does not exist yet.
     fn create(self, entry: &mut Entry<'_, impl Read>, original: &Path, path: &Path) -> io::Result<()> {
         match entry.header().entry_type() {
-            EntryType::Link => return fs::hard_link(original, path),
+            EntryType::Link => match fs::hard_link(original, path) {
+                // A mount lies between the two. A symlink is not followed, because it may lead out of the destination.
+                Err(error) if error.kind() == ErrorKind::CrossesDevices && original.symlink_metadata()?.is_file() => {
+                    io::copy(&mut File::open(original)?, &mut create_file(path)?)?;
+                }
+                result => return result,
+            },
             EntryType::Fifo => mknodat(CWD, path, FileType::Fifo, Mode::RUSR, 0)?,
             kind @ (EntryType::Char | EntryType::Block) => {
                 let major = entry.header().device_major()?.unwrap_or_default();
@@ -153,7 +163,7 @@ impl Unpack {
             }
             EntryType::Symlink => std::os::unix::fs::symlink(entry.link_name()?.unwrap_or_default(), path)?,
             _ => {
-                let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
+                let mut file = create_file(path)?;
                 if io::copy(entry, &mut file)? < entry.size() {
                     return Err(ErrorKind::UnexpectedEof.into());
                 }
@@ -177,6 +187,10 @@ impl Unpack {
         let mask = if self.keep_owners { 0o7777 } else { 0o1777 };
         fs::set_permissions(path, Permissions::from_mode(header.mode()? & mask))
     }
+}
+
+fn create_file(path: &Path) -> io::Result<File> {
+    File::options().write(true).create_new(true).mode(0o600).open(path)
 }
 
 /// Appends `name` without its first `skipped` components to `root`.
