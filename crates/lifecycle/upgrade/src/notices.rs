@@ -51,7 +51,7 @@ fn notices(network: Network, bindings: &[Value]) -> Vec<String> {
     if network.separated_links.len() > 1 {
         notices.push(format!(
             "This machine will stop routing between its links: {}. To keep routing for a link, run \
-             `iptables -I FORWARD -i LINK -j ACCEPT`, and the same with -o.",
+             `iptables -I FORWARD -i LINK -j ACCEPT`, and the same with -o and with ip6tables.",
             shortened(network.separated_links, NAMES_SHOWN_MAX)
         ));
     }
