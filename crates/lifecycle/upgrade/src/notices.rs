@@ -79,14 +79,20 @@ fn people_with_limited_rights(bindings: &[Value]) -> Vec<String> {
     let is_of_admins =
         |binding: &&Value| binding["metadata"]["namespace"].is_null() && binding["roleRef"]["name"] == "cluster-admin";
     let admins = BTreeSet::from_iter(bindings.iter().filter(is_of_admins).flat_map(people_of));
-    BTreeSet::from_iter(bindings.iter().flat_map(people_of)).difference(&admins).cloned().collect()
+    let is_of_component = |binding: &&Value| binding["roleRef"]["name"].as_str().is_some_and(is_reserved);
+    let others = bindings.iter().filter(|binding| !is_of_component(binding));
+    BTreeSet::from_iter(others.flat_map(people_of)).difference(&admins).cloned().collect()
 }
 
 fn people_of(binding: &Value) -> impl Iterator<Item = String> {
     binding["subjects"].as_array().into_iter().flatten().filter_map(|subject| {
         let (kind, name) = subject["kind"].as_str().zip(subject["name"].as_str())?;
-        (kind != "ServiceAccount" && !name.starts_with("system:")).then(|| format!("{kind} {name}"))
+        (kind != "ServiceAccount" && !is_reserved(name)).then(|| format!("{kind} {name}"))
     })
+}
+
+fn is_reserved(name: &str) -> bool {
+    name.starts_with("system:")
 }
 
 #[cfg(test)]
@@ -123,6 +129,7 @@ mod tests {
             binding(None, "view", "Group", "dev"),
             binding(None, "view", "Group", "system:nodes"),
             binding(None, "view", "ServiceAccount", "operator"),
+            binding(None, "system:kubelet-api-admin", "User", "kube-apiserver-kubelet-client"),
             json!({"roleRef": {"name": "edit"}}),
         ];
         assert_eq!(people_with_limited_rights(&bindings), ["Group dev", "User owner"]);
