@@ -192,7 +192,8 @@ impl Summary {
         let median = f64::midpoint(sorted[last / 2], sorted[last.div_ceil(2)]);
         // The true median's rank has a standard deviation of half the root of the count. The range reaches two of those to each side.
         let is_outside = |rank: &usize| 2 * rank < last && (last - 2 * rank).pow(2) >= 4 * sorted.len();
-        let cut = (0..last).take_while(is_outside).last().filter(|_| sorted.len() >= SAMPLES_FOR_INTERVAL).unwrap_or(0);
+        let has_interval = sorted.len() >= SAMPLES_FOR_INTERVAL;
+        let cut = if has_interval { (0..last).take_while(is_outside).last().unwrap_or(0) } else { 0 };
         Self { low: sorted[cut], median, high: sorted[last - cut] }
     }
 
