@@ -49,6 +49,19 @@ impl Kubectl {
         text
     }
 
+    /// Runs a command in a pod that makes the pod's container end. The end of a container kills its other processes, so the
+    /// command may be killed after it has had its effect.
+    ///
+    /// # Panics
+    /// If the command fails in another way.
+    pub fn end_container(&self, pod: &str, command: &[&str]) {
+        const KILLED: i32 = 137;
+
+        let output = self.command(&["exec", pod, "--"]).args(command).output().expect("kubectl is installed");
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(matches!(output.status.code(), Some(0 | KILLED)), "{command:?} in {pod}:\n{error}");
+    }
+
     /// Runs a command that must fail and returns its standard error.
     ///
     /// # Panics

@@ -58,7 +58,7 @@ spec:
     let numbers = text.lines().map(|line| line.split(' ').next().unwrap_or_default().parse::<usize>().unwrap_or(0));
     let gap = numbers.zip(1..).find(|(found, expected)| found != expected);
     assert_eq!(gap, None, "a line is missing or duplicated");
-    touch("end");
+    kubectl.end_container("chatty", &["touch", "/keep/end"]);
     kubectl.wait("pod/chatty", ".status.containerStatuses[0].restartCount", "1", SOON);
     assert!(follow.wait().expect("kubectl").success(), "following ends with the container");
     let before = kubectl.ok(&["logs", "chatty", "--previous", "--tail=1"]);

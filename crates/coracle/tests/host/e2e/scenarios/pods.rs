@@ -134,7 +134,7 @@ spec:
     assert_eq!(kubectl.ok(&["exec", "probed", "--", "cat", "/tmp/hook"]).trim(), "started");
     let _ = kubectl.ok(&["exec", "probed", "--", "sh", "-c", "echo yes > /www/ready"]);
     kubectl.wait("pod/probed", ".status.containerStatuses[0].ready", "true", SOON);
-    let _ = kubectl.ok(&["exec", "probed", "--", "rm", "/tmp/alive"]);
+    kubectl.end_container("probed", &["rm", "/tmp/alive"]);
     kubectl.wait("pod/probed", ".status.containerStatuses[0].restartCount", "1", SOON);
     kubectl.wait_described("pod/probed", &["Liveness probe failed", "will be restarted"], SOON);
 }
@@ -200,7 +200,7 @@ spec:
         world.image
     ));
     kubectl.wait("pod/hooked", ".status.containerStatuses[0].ready", "true", SOON);
-    let _ = kubectl.ok(&["exec", "hooked", "--", "touch", "/seen/sick"]);
+    kubectl.end_container("hooked", &["touch", "/seen/sick"]);
     kubectl.wait("pod/hooked", ".status.containerStatuses[0].ready", "false", SOON);
     assert_eq!(kubectl.value("pod/hooked", ".status.containerStatuses[0].restartCount"), "0");
     let _ = kubectl.ok(&["delete", "pod", "hooked"]);
