@@ -180,7 +180,7 @@ struct Run<'a> {
 impl Run<'_> {
     fn with_repetition(&self, out: &Path) -> Result<Outcome> {
         let focus = self.options.focus.clone().unwrap_or_else(|| self.suite.focus());
-        let first = self.once(out, &focus, self.options.parallel)?;
+        let first = self.once(out, &focus)?;
         let mut outcome = if self.options.is_full() {
             Outcome::of_full_run(self.suite, &first)?
         } else {
@@ -192,13 +192,13 @@ impl Run<'_> {
             say(&format!("Failed tests to repeat: {}.", outcome.failed.len()))?;
             let dir = out.join(REPEATED_DIR);
             fs::create_dir(&dir)?;
-            outcome.add_repetition(&self.once(&dir, &outcome.focus_on_failed(), NonZeroU16::MIN)?);
+            outcome.add_repetition(&self.once(&dir, &outcome.focus_on_failed())?);
         }
         Ok(outcome)
     }
 
-    fn once(&self, dir: &Path, focus: &str, parallel: NonZeroU16) -> Result<Report> {
-        let mut command = self.ginkgo(focus, parallel)?;
+    fn once(&self, dir: &Path, focus: &str) -> Result<Report> {
+        let mut command = self.ginkgo(focus)?;
         self.server.set_environment(&mut command);
         match self.suite {
             // Source: `test/conformance/image/go-runner` of Kubernetes.
@@ -242,7 +242,8 @@ impl Run<'_> {
     }
 
     /// Returns the suite's command with Ginkgo's flags, to which the suite's own flags can be appended.
-    fn ginkgo(&self, focus: &str, parallel: NonZeroU16) -> Result<Command> {
+    fn ginkgo(&self, focus: &str) -> Result<Command> {
+        let parallel = self.options.parallel;
         let mut flags =
             vec![format!("focus={focus}"), format!("timeout={SUITE_TIMEOUT}"), "no-color".into(), "v".into()];
         flags.extend(self.options.skip.iter().map(|pattern| format!("skip={pattern}")));
@@ -259,7 +260,9 @@ impl Run<'_> {
 
         // Ginkgo recognizes a compiled suite by its extension. It runs the serial tests last, in one process.
         let link = self.server.dir().join("suite.test");
-        std::os::unix::fs::symlink(&self.options.program, &link)?;
+        if !link.exists() {
+            std::os::unix::fs::symlink(&self.options.program, &link)?;
+        }
         let mut command = Command::new("ginkgo");
         command
             .arg(format!("--procs={parallel}"))
