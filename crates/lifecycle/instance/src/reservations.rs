@@ -66,7 +66,8 @@ impl Reservations {
         let _lock = host.lock().await;
         let recorded = Record::read(data_dir).filter(|record| record.instance == instance);
         // The host's paths are for a cluster's first node.
-        let may_claim = crate::names::cluster_of(data_dir).is_none();
+        let is_local_node = crate::names::cluster_of(data_dir).is_some();
+        let may_claim = !is_local_node;
         let standard_root =
             recorded.as_ref().map_or(may_claim, |record| record.standard_root) && host.claim_root(data_dir);
         let standard_logs =
@@ -74,8 +75,8 @@ impl Reservations {
 
         let preferred = match &recorded {
             Some(record) => Some(record.kubelet_port),
-            // Another kubelet needs its port even if it is stopped at the moment.
-            None => (standard_root || !host.has_foreign_root()).then_some(KUBELET_PORT),
+            // Another kubelet needs its port even if it is stopped at the moment. A local node has ports of its own.
+            None => (standard_root || is_local_node || !host.has_foreign_root()).then_some(KUBELET_PORT),
         };
         let peers = peers(data_dir);
         let reserved = |port: &u16| peers.iter().any(|peer| peer.kubelet_port == Some(*port));

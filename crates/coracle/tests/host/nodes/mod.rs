@@ -48,11 +48,14 @@ fn three_nodes_survive_an_update_and_a_power_cut() -> Result<()> {
 }
 
 fn lifecycle(cluster: &mut Cluster<'_>) -> Result<()> {
+    // The first node mounts its files there, which the added nodes must not take for those of another kubelet.
+    cluster.sh("mkdir /var/lib/kubelet")?;
     let untouched = cluster.sh(HOST_STATE)?;
     cluster.sh("echo '{apiVersion: kubelet.config.k8s.io/v1beta1, kind: KubeletConfiguration, maxPods: 20, providerID: a}' >kubelet.yaml")?;
     cluster.up("--nodes 3 --node-monitor-grace-period 25s --kubelet-config kubelet.yaml")?;
     cluster.has_nodes(ALL_READY)?;
     cluster.prints("kubectl get nodes -o jsonpath='{.items[*].status.capacity.pods}'", "20 20 20")?;
+    cluster.prints("kubectl get nodes -o jsonpath='{..kubeletEndpoint.Port}'", "10250 10250 10250")?;
     cluster.prints("kubectl get nodes -o jsonpath='{.items[*].spec.providerID}'", "a")?;
     cluster.prints("coracle token list | wc -l", "1")?;
     load_image(cluster)?;
