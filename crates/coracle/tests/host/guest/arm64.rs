@@ -1,7 +1,8 @@
 //! The arm64 package, built by `cargo xtask dist`, on the CPU and with the 16 KiB pages of a Raspberry Pi 5.
 //!
 //! It is the one in `CORACLE_TEST_PACKAGES` if that directory has one. Otherwise the test builds it:
-//! `CORACLE_TEST_PROFILE` names cargo's profile for it. The default, `dev`, builds soonest.
+//! `CORACLE_TEST_PROFILE` names cargo's profile for it. The default is `release`, because GNU ld cannot link
+//! a static arm64 binary with over 128 MiB of code, which is what `dev` makes.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -65,7 +66,7 @@ fn the_package_runs_a_cluster() {
 /// Builds the packages in `dir` and returns the binary of the Debian package.
 fn binary_of_the_package(dir: &Path) -> PathBuf {
     let script = r#"cp "${CORACLE_TEST_PACKAGES:-$0}"/*arm64* "$0" 2>/dev/null ||
-          "$CARGO" xtask dist --arch arm64 --profile "${CORACLE_TEST_PROFILE:-dev}" --out "$0"
+          "$CARGO" xtask dist --arch arm64 --profile "${CORACLE_TEST_PROFILE:-release}" --out "$0"
         cd "$0"
         test "$(dpkg-deb --field coracle_*_arm64.deb Architecture)" = arm64
         test -s coracle-*-linux-arm64.tar.gz
