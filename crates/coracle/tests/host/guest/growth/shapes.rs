@@ -76,11 +76,12 @@ pub fn history(node: &Node) {
     (1..100).for_each(|version| node.replace(&config_map(version)));
 }
 
+/// Each template is close to the limit on the decoded size.
 pub fn empty_sources(node: &Node) {
     node.fill_store(|index| {
         let name = format!("d{index}");
         let mut spec = pod(&name)["spec"].take();
-        spec["volumes"] = json!([{"name": "v", "projected": {"sources": list(30_000, |_| json!({}))}}]);
+        spec["volumes"] = json!([{"name": "v", "projected": {"sources": list(26_000, |_| json!({}))}}]);
         let labels = json!({"app": &name});
         let mut deployment = object("apps/v1", "Deployment", &name);
         deployment["spec"] = json!({"replicas": 0, "selector": {"matchLabels": &labels},
