@@ -580,8 +580,7 @@ impl Network {
         self.find_conflicts().await?;
         for family in self.families() {
             self.replace_table(family).await?;
-            self.delete_flows_of_free_addresses(family).await;
-            self.delete_untranslated_flows(family).await;
+            self.delete_flows_from_before_start(family).await;
         }
         self.apply_mtu_again().await
     }

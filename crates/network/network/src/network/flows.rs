@@ -18,24 +18,29 @@ impl Network {
         }
     }
 
-    /// The same for the pods that have ended while no process was running.
-    pub(super) async fn delete_flows_of_free_addresses(&self, family: Family) {
-        let is_stale = |flow: TrackedFlow| {
+    /// The same for the pods that have ended while no process was running. Also deletes the untranslated flows of that time.
+    pub(super) async fn delete_flows_from_before_start(&self, family: Family) {
+        let has_free_address = |flow: TrackedFlow| {
             self.state().pools.iter().any(|pool| pool.is_free(flow.client) || pool.is_free(flow.server))
         };
-        self.delete_flows(family, &is_stale).await;
+        self.delete_untranslated_flows_and(family, &has_free_address).await;
     }
 
     /// A flow that began while the table was missing stays without masquerading, or misses its host port, for as long as
     /// the client keeps sending.
     pub(super) async fn delete_untranslated_flows(&self, family: Family) {
+        self.delete_untranslated_flows_and(family, &|_| false).await;
+    }
+
+    /// Lists the flows only once, because the kernel walks its whole hash table for each list, and a start waits for that.
+    async fn delete_untranslated_flows_and(&self, family: Family, is_other: &(dyn Fn(TrackedFlow) -> bool + Sync)) {
         let own = Vec::from_iter(self.state().pools.iter().map(Pool::cidr));
         let pods = [&own[..], &self.state().peer_cidrs].concat();
         let is_in = |cidrs: &[IpNet], address: IpAddr| cidrs.iter().any(|cidr| cidr.contains(&address));
         let lacks_masquerading = |flow: TrackedFlow| {
             !flow.is_translated && !flow.is_answered && is_in(&own, flow.client) && !is_in(&pods, flow.server)
         };
-        self.delete_flows(family, &lacks_masquerading).await;
+        self.delete_flows(family, &|flow| lacks_masquerading(flow) || is_other(flow)).await;
 
         let mut ports = Vec::from_iter(self.state().sandboxes.values().flat_map(|sandbox| sandbox.host_ports.clone()));
         ports.retain(|port| Family::of(port.pod_ip) == family);
