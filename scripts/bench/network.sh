@@ -84,12 +84,14 @@ start_wireguard_go() {
 
 # Two nodes on a bridge, each with a bridge and a pod, connected by plain routes or by a tunnel.
 link_by_hand() {
-  ip link add switch up type bridge
+  # In this script's namespace, br_netfilter would pass the bridge's traffic through the cluster's rules.
+  ip netns add switch
+  ip -n switch link add switch up type bridge
   for n in 1 2; do
     local other=$((3 - n))
     ip netns add node$n
     ip netns add pod$n
-    ip link add port$n up master switch type veth peer name eth0 netns node$n
+    ip -n switch link add port$n up master switch type veth peer name eth0 netns node$n
     ip -n node$n link add pods up type bridge
     ip -n node$n link add port up master pods type veth peer name eth0 netns pod$n
     ip -n node$n address add 192.0.2.$n/24 dev eth0
@@ -115,8 +117,7 @@ link_by_hand() {
 
 unlink_by_hand() {
   for n in 1 2; do ip -n node$n link delete tunnel$n 2>/dev/null || true; done
-  for link in port1 port2 switch; do ip link delete $link; done
-  for name in node1 node2 pod1 pod2; do ip netns delete $name; done
+  for name in switch node1 node2 pod1 pod2; do ip netns delete $name; done
 }
 
 # Measures one TCP stream. usage: stream CLIENT-NAMESPACE SERVER-NAMESPACE SERVER-ADDRESS BACKEND [PEER]
