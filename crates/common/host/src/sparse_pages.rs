@@ -187,6 +187,8 @@ mod tests {
 
     #[test]
     fn a_few_blocks_keep_their_contents_but_not_their_neighbors() {
+        // As the binary does. Otherwise khugepaged can fill the gaps again at any time.
+        crate::huge_pages::forbid();
         for (bytes, step) in [(160, 400), (1280, 50), (20 << 10, 24)] {
             let mut blocks =
                 std::thread::scope(|scope| scope.spawn(|| leave_sparse_pages(bytes, step)).join().unwrap());
