@@ -12,8 +12,10 @@ use super::peer::{self, Clock};
 const SAMPLES_MIN: usize = 3;
 /// From so many samples on, a range is the median's confidence interval. That of all samples would only grow with their number.
 const SAMPLES_FOR_INTERVAL: usize = 15;
-/// In place of the ratio of two figures whose ranges overlap.
+/// Marks a ratio whose range includes 1.
 const NOT_RESOLVED: &str = "not resolved";
+/// The unit of a ratio that is printed with its range.
+const TIMES: &str = "times";
 /// A release may be worse than the previous one by this factor.
 const LOSS_MAX: f64 = 1.1;
 
@@ -57,7 +59,7 @@ pub fn comparison(samples: &str, previous_samples: &str) -> Result<String> {
         let same = previous.iter().find(|figure| figure.name == name);
         let before = Summary::of_enough(&same.with_context(|| format!("the previous release lacks \"{name}\""))?.ours)?;
         let now = Summary::of_enough(&ours)?;
-        let ratio = now.times_better_than(before, unit);
+        let ratio = now.times_better_than(before, unit).median;
         let verdict = if ratio * LOSS_MAX < 1.0 { ", **a loss**" } else { "" };
         writeln!(table, "| {name} | {} | {} | {ratio:.2}{verdict} |", now.text(unit), before.text(unit))?;
     }
@@ -125,11 +127,17 @@ impl Figure<'_> {
     fn row(&self, target: &Target) -> Result<[String; 7]> {
         let ours = Summary::of_enough(&self.ours)?;
         let theirs = (!self.theirs.is_empty()).then(|| Summary::of_enough(&self.theirs)).transpose()?;
-        let is_same = theirs.is_some_and(|theirs| ours.low <= theirs.high && theirs.low <= ours.high);
-        let ratio = theirs.map(|theirs| if is_same { 1.0 } else { ours.times_better_than(theirs, self.unit) });
+        let paired = self.ratio_by_rounds();
+        let ratio = paired.or(theirs.map(|theirs| ours.times_better_than(theirs, self.unit)));
+        let is_resolved = ratio.is_none_or(|ratio| ratio.low > 1.0 || ratio.high < 1.0);
 
         let aim = match (target.ratio, target.max) {
-            (Some(aim), _) => mark(number(aim), ratio.context("a target ratio needs a peer")? >= aim),
+            (Some(aim), _) => match ratio.context("a target ratio needs a peer")? {
+                Summary { low, high, .. } if !is_resolved && low < aim && aim <= high => {
+                    format!("{}, **{NOT_RESOLVED}**", number(aim))
+                }
+                ratio => mark(number(aim), ratio.median >= aim),
+            },
             (None, Some(max)) => mark(format!("{} {}", number(max), self.unit), ours.median <= max),
             (None, None) => String::new(),
         };
@@ -140,16 +148,29 @@ impl Figure<'_> {
             self.name.to_owned(),
             ours.text(self.unit),
             theirs.map(|theirs| format!("{}: {}", self.peer, theirs.text(self.unit))).unwrap_or_default(),
-            if is_same {
-                NOT_RESOLVED.to_owned()
-            } else {
-                ratio.filter(|it| it.is_finite()).map(number).unwrap_or_default()
+            match (paired, is_resolved) {
+                (Some(paired), true) => paired.text(TIMES),
+                (Some(paired), false) => format!("{NOT_RESOLVED}: {}", paired.text(TIMES)),
+                (None, true) => ratio.map(|it| it.median).filter(|it| it.is_finite()).map(number).unwrap_or_default(),
+                (None, false) => NOT_RESOLVED.to_owned(),
             },
             aim,
             self.ours.len().to_string(),
             checks.join("; "),
         ])
     }
+
+    /// Summarizes the ratio of each round, if there are enough rounds. A machine whose speed drifts slows both sides of a round alike.
+    fn ratio_by_rounds(&self) -> Option<Summary> {
+        let ratio = |(ours, theirs): (&f64, &f64)| if is_rate(self.unit) { ours / theirs } else { theirs / ours };
+        let ratios = Vec::from_iter(self.ours.iter().zip(&self.theirs).map(ratio));
+        (self.ours.len() == self.theirs.len() && ratios.len() >= SAMPLES_FOR_INTERVAL).then(|| Summary::of(&ratios))
+    }
+}
+
+/// More is better for a rate, and less for any other unit.
+fn is_rate(unit: &str) -> bool {
+    unit.ends_with("/s")
 }
 
 fn mark(target: String, is_met: bool) -> String {
@@ -175,13 +196,13 @@ impl Summary {
     }
 
     /// Returns the ratio of the medians, with the lowest and the highest ratio that the ranges allow.
-    pub fn divided_by(self, other: Self) -> Self {
+    fn divided_by(self, other: Self) -> Self {
         Self { low: self.low / other.high, median: self.median / other.median, high: self.high / other.low }
     }
 
-    /// Compares the medians. More is better for a rate, and less for any other unit.
-    fn times_better_than(self, other: Self, unit: &str) -> f64 {
-        if unit.ends_with("/s") { self.median / other.median } else { other.median / self.median }
+    /// Divides in the direction in which more than 1 means that this one is better.
+    pub fn times_better_than(self, other: Self, unit: &str) -> Self {
+        if is_rate(unit) { self.divided_by(other) } else { other.divided_by(self) }
     }
 
     /// There must be a sample.
@@ -272,10 +293,26 @@ mod tests {
     }
 
     #[test]
-    fn overlapping_ranges_are_not_resolved_and_meet_no_higher_target() {
+    fn overlapping_ranges_resolve_only_a_target_outside_of_them() {
         let samples = "CPU\t1\tms\nCPU\t9\tms\tpeer\n".repeat(2) + "CPU\t5\tms\nCPU\t4\tms\tpeer\n";
-        let table = table(&samples, None, &targets("CPU.ratio = 2")).expect("a table");
-        assert!(table.ends_with("| peer: 9 ms (4 to 9) | not resolved | 2, **missed** | 3 | |\n"), "{table}");
+        for (aim, verdict) in [(0.5, ""), (0.9, ", **not resolved**"), (10.0, ", **missed**")] {
+            let table = table(&samples, None, &targets(&format!("CPU.ratio = {aim}"))).expect("a table");
+            assert!(
+                table.ends_with(&format!("| peer: 9 ms (4 to 9) | not resolved | {aim}{verdict} | 3 | |\n")),
+                "{table}"
+            );
+        }
+    }
+
+    #[test]
+    fn many_rounds_resolve_a_ratio_on_a_machine_that_drifts() {
+        let ratio = |offset: u32| {
+            let round = |n: u32| format!("CPU\t{}\tms\nCPU\t{}\tms\tpeer\n", 100 * n, (offset + n) * n);
+            let table = table(&String::from_iter((1..=15).map(round)), None, &targets("")).expect("a table");
+            table.lines().last().and_then(|row| row.split(" | ").nth(3)).expect("a ratio").to_owned()
+        };
+        assert_eq!(ratio(80), "0.88 times (0.84 to 0.92)");
+        assert_eq!(ratio(90), "not resolved: 0.98 times (0.94 to 1.02)");
     }
 
     #[test]

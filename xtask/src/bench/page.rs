@@ -26,10 +26,12 @@ pub fn ratio(page: &str, name: &str, figure: &str) -> Option<Summary> {
     let mut cells = cells.split('|');
     let (ours, unit) = Summary::parse(cells.next()?)?;
     let (theirs, _) = Summary::parse(cells.next()?.rsplit_once(": ")?.1)?;
-    let ratio = if unit.ends_with("/s") { ours.divided_by(theirs) } else { theirs.divided_by(ours) };
+    let cell = cells.next()?;
+    let by_rounds = cell.rsplit(':').next().and_then(Summary::parse);
+    let ratio = by_rounds.map_or_else(|| ours.times_better_than(theirs, unit), |(ratio, _)| ratio);
 
     // The table's own ratio is of medians that were not rounded yet.
-    let median = cells.next()?.trim().replace(',', "").parse().unwrap_or(ratio.median);
+    let median = cell.trim().replace(',', "").parse().unwrap_or(ratio.median);
     (ratio.low > 0.0 && ratio.high.is_finite()).then_some(Summary { median, ..ratio })
 }
 
@@ -47,6 +49,8 @@ mod tests {
         let row = "| CPU | 1 ms (0.5 to 2) | peer: 2,000 ms | 2,000 | | 3 |\n";
         assert_eq!(replace(&page("old\n"), "a", row).expect("a block"), page(row));
         assert_eq!(ratio(&page(row), "a", "CPU"), Some(Summary { low: 1000.0, median: 2000.0, high: 4000.0 }));
+        let by_rounds = page("| CPU | 1 ms (1 to 9) | peer: 1 ms | not resolved: 1 times (0.5 to 2) | | 15 |\n");
+        assert_eq!(ratio(&by_rounds, "a", "CPU"), Some(Summary { low: 0.5, median: 1.0, high: 2.0 }));
         let overlapping = page("| Rate | 3 requests/s (2 to 4) | peer: 4 requests/s (2 to 8) | not resolved | 3 |\n");
         assert_eq!(ratio(&overlapping, "a", "Rate"), Some(Summary { low: 0.25, median: 0.75, high: 2.0 }));
         assert_eq!(ratio(&page(row), "ab", "CPU"), None);
