@@ -50,7 +50,7 @@ impl fmt::Display for Recovery {
         f.write_str(match self {
             Self::Nothing => "Failed, and passed when repeated without any change",
             Self::Tests => "Failed, and passed after a change of the tests",
-            Self::Packages => "Failed, and passed after a change of Coracle",
+            Self::Packages => "Failed, and passed after a change of Coracle, which may include a change of the tests",
         })
     }
 }
