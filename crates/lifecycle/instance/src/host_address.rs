@@ -96,6 +96,13 @@ impl AddressChooser {
         Ok(address::choose(&snapshot::take().await?, &self.families, self.route_target, &mut self.history))
     }
 
+    /// Returns whether `chosen` only stands in for the address that the node had first.
+    #[must_use]
+    pub fn is_stand_in(&self, chosen: IpAddr) -> bool {
+        let first = self.history.0.iter().find(|choice| Family::of(choice.ip) == Family::of(chosen));
+        first.is_some_and(|first| first.ip != chosen)
+    }
+
     /// Records the choices for the next run, if they have changed. After a failure, the next call tries again.
     pub fn save(&mut self, data_dir: &DataDir) {
         let choices = self.history.0.iter().map(|choice| (choice.ip, choice.link.clone())).collect();
@@ -185,6 +192,17 @@ mod tests {
 
         AddressChooser::new(&["192.0.2.9".parse()?], &cidrs, None).resume(&data_dir, &certified).save(&data_dir);
         assert_eq!(resumed(&[], None), "", "--node-ip lasts for one start");
+        Ok(())
+    }
+
+    #[test]
+    fn only_a_later_choice_of_a_family_is_a_stand_in() -> Result<()> {
+        let [own, later, other_family] = ["192.0.2.5".parse()?, "10.96.200.5".parse()?, "fd00::5".parse()?];
+        let mut chooser = AddressChooser::new(&[], &[], None);
+        assert!(!chooser.is_stand_in(later), "--node-ip has no history");
+
+        chooser.history = History([own, later, other_family].map(|ip| Choice { ip, link: String::new() }).into());
+        assert_eq!([own, later, other_family].map(|ip| chooser.is_stand_in(ip)), [false, true, false]);
         Ok(())
     }
 }

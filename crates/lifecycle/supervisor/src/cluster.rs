@@ -6,6 +6,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result};
 use coracle_bootstrap::{ClusterSettings, Credentials, DataDir, KubeconfigContext};
 use coracle_client::Client;
+use coracle_instance::host_address::AddressChooser;
 use coracle_instance::reservations::Reservations;
 use coracle_instance::{Names, STOP_TIMEOUT, Step};
 use coracle_local_nodes::{LocalNodes, Switch};
@@ -70,7 +71,12 @@ impl Config {
     }
 
     /// Fails if this host cannot take part in the cluster's network.
-    pub(crate) async fn check_network(&self, names: &Names, addresses: &HostAddresses) -> Result<()> {
+    pub(crate) async fn check_network(
+        &self,
+        names: &Names,
+        addresses: &HostAddresses,
+        chooser: &AddressChooser,
+    ) -> Result<()> {
         let network = coracle_instance::cluster_network::ClusterNetwork::of(&self.settings)?;
         self.agent.node.check_network(&network)?;
         if self.settings.init.is_none() {
@@ -81,7 +87,10 @@ impl Config {
         if self.node && !self.settings.begun {
             coracle_instance::host_network::check_mtu(&network, &addresses.node).await?;
         }
-        let own = addresses.node.iter().copied().chain([addresses.api]).filter(|ip| *ip != names.gateway);
+        // The same holds while the node lacks its own address, because another link may be in any range.
+        let is_stand_in =
+            |ip: &IpAddr| *ip == names.gateway || (addresses.node.contains(ip) && chooser.is_stand_in(*ip));
+        let own = addresses.node.iter().copied().chain([addresses.api]).filter(|ip| !is_stand_in(ip));
         network.check_addresses(&own.collect::<Vec<_>>())?;
         Ok(coracle_network::overlay::preflight(network.overlay_config(&self.settings.node_name)?.backend).await?)
     }
@@ -209,7 +218,7 @@ impl Cluster {
         let switch = config.start_switch().await?;
         let mut chooser = HostAddresses::chooser(&config, &names);
         let addresses = HostAddresses::detect(&config, &names, &mut chooser).await?;
-        config.check_network(&names, &addresses).await?;
+        config.check_network(&names, &addresses, &chooser).await?;
         if config.settings.init.is_some() && addresses.api == names.gateway {
             tracing::warn!("this machine has no address in the cluster's IP family, so no other machine can reach it");
         }

@@ -36,8 +36,9 @@ impl Config {
 
     async fn check_host_network(&self) -> Result<()> {
         let names = Names::of(&self.settings)?;
-        let addresses = HostAddresses::detect(self, &names, &mut HostAddresses::chooser(self, &names)).await?;
-        self.check_network(&names, &addresses).await?;
+        let mut chooser = HostAddresses::chooser(self, &names);
+        let addresses = HostAddresses::detect(self, &names, &mut chooser).await?;
+        self.check_network(&names, &addresses, &chooser).await?;
 
         // A cluster that runs has its port itself.
         if self.data_dir.lock_holder().is_none() {

@@ -13,8 +13,9 @@ use crate::networks::dual_stack::{gets, server, service};
 use crate::networks::host::{self, Host, IMAGE};
 
 const NAMES: [&str; 2] = ["a", "b"];
-/// A dual-stack site with a second link and a restart during an outage, and one without IPv4 at which a VPN starts.
-const FEW_SEEDS: [u64; 2] = [31, 93];
+/// A dual-stack site with a restart during an outage, when another link has an address in the Service CIDR, and one
+/// without IPv4 at which a VPN starts.
+const FEW_SEEDS: [u64; 2] = [2115, 93];
 /// Of IPv6 and ICMP.
 const PING_HEADER_BYTES: u32 = 48;
 
