@@ -46,8 +46,10 @@ fill_to() {
   fallocate -l "$(df -k --output=size,avail data | awk -v free="$1" 'NR == 2 { print int($2 - $1 * free / 100) }')KiB" "data/other-$1"
 }
 
+# Garbage collection goes on until at least 20 % are free. If the next fill came early in that work, the rest of the work could leave so
+# small a shortfall that evicting the resident pod would help.
 has_space() {
-  df -k --output=size,avail data | awk 'NR == 2 { exit $2 < $1 * 0.15 }'
+  df -k --output=size,avail data | awk 'NR == 2 { exit $2 < $1 * 0.19 }'
 }
 
 count_disposable() {
