@@ -227,12 +227,13 @@ impl Compiler {
             let detail = format!("oldSelf cannot be used on the uncorrelatable portion of the schema within {within}");
             self.errors.push_capped(FieldError::invalid(&path.child("rule"), source.clone(), detail));
         }
-        if rule["optionalOldSelf"].is_boolean() && !uses_old_self && program.is_ok() {
+        if rule["optionalOldSelf"].is_boolean() && !uses_old_self {
             let path = path.child("optionalOldSelf");
             let detail = "may not be set if oldSelf is not used in rule";
             self.errors.push_capped(FieldError::invalid(&path, rule["optionalOldSelf"].clone(), detail));
         }
-        let message_expression = self.message_expression(rule, &env, &path.child("messageExpression"));
+        let message_expression =
+            program.as_ref().ok().and_then(|_| self.message_expression(rule, &env, &path.child("messageExpression")));
         Rule {
             program: program.map_err(|error| format!("rule compile error: {error}")),
             source,

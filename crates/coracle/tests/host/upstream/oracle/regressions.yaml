@@ -40,3 +40,15 @@
   - [merge/status a, {status: {active: -1}}]
 - resource.k8s.io/v1 ResourceSlice:
   - [create a, {spec: {devices: [{name: a, attributes: {1a: {bool: true}}, capacity: {1a: {value: "1"}}}]}}]
+- apiextensions.k8s.io/v1 CustomResourceDefinition:
+  - - create a
+    - metadata: {name: hats.example.test}
+      spec:
+        group: example.test
+        scope: Cluster
+        names: {plural: hats, kind: Hat}
+        versions:
+        - name: v1
+          served: true
+          storage: true
+          schema: {openAPIV3Schema: {type: object, x-kubernetes-validations: [{rule: a, messageExpression: a, optionalOldSelf: true}]}}
