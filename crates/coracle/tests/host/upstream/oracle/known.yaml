@@ -205,6 +205,36 @@
     apiextensions.k8s.io/v1 CustomResourceDefinition:
     - [create a, {metadata: {name: caps.example.test}, spec: {<<: *caps, versions: [*stored, *stored]}}]
 
+- reason: Upstream numbers the volumes of claim templates in the random order of a Go map
+  request: StatefulSet \w+
+  difference: we (omit|name) spec\.template\.spec\.volumes\[\d+\]\.(name|persistentVolumeClaim\.claimName)
+  change: '\.spec\.volumeClaimTemplates\b.*'
+  example:
+    # One step in eight has Coracle's order by chance.
+    apps/v1 StatefulSet:
+    - &unnamed
+      - create a
+      - spec:
+          selector: {matchLabels: {a: b}}
+          template: {metadata: {labels: {a: b}}, spec: *containers}
+          volumeClaimTemplates:
+          - &template {spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}
+          - {<<: *template, metadata: {name: a}}
+          - {<<: *template, metadata: {name: b}}
+          - {<<: *template, metadata: {name: c}}
+          - {<<: *template, metadata: {name: d}}
+          - {<<: *template, metadata: {name: e}}
+          - {<<: *template, metadata: {name: f}}
+          - {<<: *template, metadata: {name: g}}
+      - .spec.volumeClaimTemplates add {}
+    - *unnamed
+    - *unnamed
+    - *unnamed
+    - *unnamed
+    - *unnamed
+    - *unnamed
+    - *unnamed
+
 # Upstream changed these after 1.34, without a gate.
 
 - reason: 1.34 validates the immutable spec of a ResourceClaim again
@@ -222,6 +252,14 @@
   upstream: '.*\]\.(name|uid|deviceID): Duplicate value: .*'
   example:
     resource.k8s.io/v1 ResourceClaim: [[create a, {spec: {devices: {requests: [*request, *request]}}}]]
+
+- reason: 1.34 also checks the subrequests of a request that has both `exactly` and `firstAvailable`
+  request: ResourceClaim(Template)? \w+
+  difference: we omit \S+\.firstAvailable\[\d+\]\S*
+  ours: .*`firstAvailable` is required, but multiple fields are set.*
+  example:
+    resource.k8s.io/v1 ResourceClaim:
+    - [create a, {spec: {devices: {requests: [{<<: *request, firstAvailable: [{name: a, deviceClassName: a, allocationMode: a}]}]}}}]
 
 - reason: 1.34 forgets to drop a ResourceClaim's tolerations and `distinctAttribute`
   request: *claims

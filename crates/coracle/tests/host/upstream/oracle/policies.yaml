@@ -1,5 +1,5 @@
 # The admission policies of the pass with `--policies`. Each is bound under its own name.
-# Upstream runs policies in no fixed order, so no two of a kind match one resource.
+# Upstream runs policies in no fixed order, so the order of two that match one resource must not matter.
 
 kinds: [ConfigMap, Deployment, Pod, Service, Widget]
 
@@ -12,6 +12,10 @@ known:
   request: .*
   difference: we accept 403/20\d|code 403/\d+
   upstream: '.*failed to convert original object to typed object: .*duplicate entries for key.*'
+- reason: Upstream 1.34 allows no restart rules for a sidecar, and does not check those of an init container without a restart policy
+  request: (Pod|Deployment) .*
+  difference: we (reject|accept) \S+|we (omit|name) \S*initContainers\[\d+\]\.restartPolicy\S*
+  change: .*\.initContainers\b.*restartPolicyRules.*
 
 mutating:
   pods:
@@ -38,9 +42,8 @@ mutating:
           {"pull": object.spec.containers[size(object.spec.containers) - 1].imagePullPolicy}}}
 
   deployments:
-    rule: {apiGroups: [apps], resources: [deployments], operations: [CREATE, UPDATE]}
+    rule: &deployments {apiGroups: [apps], resources: [deployments], operations: [CREATE, UPDATE]}
     reinvocationPolicy: IfNeeded
-    failurePolicy: Ignore
     mutations:
     # A key with a default, and items that exist, in another order.
     - apply: >
@@ -50,6 +53,12 @@ mutating:
             ports: [Object.spec.template.spec.containers.ports{containerPort: 80, name: "http"}],
             env: [Object.spec.template.spec.containers.env{name: "B", value: "policy"},
                   Object.spec.template.spec.containers.env{name: "C", value: "c"}]}]}}}}
+
+  # Nothing here may succeed in a merge: where 1.34 cannot merge, it would skip the mutation without saying why.
+  failures:
+    rule: *deployments
+    failurePolicy: Ignore
+    mutations:
     # These fail, and are skipped: an atomic list in a new item, a quantity that does not parse, and a missing field.
     - apply: >
         Object{spec: Object.spec{template: Object.spec.template{spec: Object.spec.template.spec{containers: [

@@ -130,8 +130,8 @@ def compare_queries(telling: Telling, records: Records, dice: Dice) -> None:
         kinds = ["PTR", "A"] if what.startswith("reverse") else [*USUAL_TYPES, *others]
         # The second query of a type finds the cache filled.
         for kind in kinds + kinds[:3] * (is_rich or what.endswith("pool Service")):
-            # CoreDNS 1.8.4 knows its own name only in lower case.
-            is_mixed = dice.randrange(4) == 0 and what != "name server"
+            # CoreDNS 1.8.4 knows its own name and its zone's NS record only in lower case, and caches the denial.
+            is_mixed = dice.randrange(4) == 0 and what != "name server" and (what, kind) != ("zone", "NS")
             cases = Dice(dice.random())
             spelled = "".join(cases.one(it, it.upper()) for it in name) if is_mixed else name
             query = dns.message.make_query(spelled, kind)
