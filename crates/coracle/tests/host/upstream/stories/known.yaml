@@ -63,6 +63,17 @@
   - [Pod\.status\.conditions\.DisruptionTarget\.status, 'True', 'null']
   - [Pod\.status\.conditions\.DisruptionTarget\.type, DisruptionTarget, 'null']
 
+- reason: In 1.37, a device's taint leaves a pod alone that is being deleted already
+  example: sharing-172790239
+  story: sharing
+  steps: '.*\nfail .*\nPATCH \S+/resourceslices/[^\n]*"NoExecute".*'
+  difference: Pod\.status\.conditions\.DisruptionTarget\.reason
+  upstream: DeletionByDeviceTaintManager
+  ours: DeletionByTaintManager
+  also:
+  - [Pod\.status\.conditions\.DisruptionTarget\.message, 'Device Taint manager: .*', 'Taint manager: .*']
+  - [Pod\.status\.conditions\.DisruptionTarget\.observedGeneration, 'true', 'false']
+
 - reason: In 1.37, a pod's generated ResourceClaim does not block the pod's foreground deletion
   example: devices-1
   story: devices|sharing
@@ -172,7 +183,8 @@
   ours: PreemptionByScheduler|EvictionByEvictionAPI
   also:
   - [Pod\.status\.conditions\.DisruptionTarget\.message, 'Taint manager: .*', '(default-scheduler|Eviction API): .*']
-  - [Pod\.status\.conditions\.DisruptionTarget\.observedGeneration, 'true', 'false|null']
+  # Pods with generated names are paired by their fields, so this pod may be compared with another one.
+  - [Pod\.status\.conditions\.DisruptionTarget\.observedGeneration, 'true|false', 'false|null']
   events: [Pod Normal TaintManagerEviction]
 
 - reason: A stopped pod that a finalizer holds does not protect a deleted PVC that it owns
@@ -246,6 +258,25 @@
   ours: 'false'
   also:
   - [StatefulSet\.status\.(current|update)Revision, 'app-v\d+-[a-z-]+', app-\*]
+
+- reason: Upstream deletes the current revision of a StatefulSet without history while it cannot create the next one
+  example: statefulset-172790242
+  story: statefulset
+  steps: '.*"revisionHistoryLimit": 0.*"refuse": "controllerrevisions.CREATE".*'
+  difference: ControllerRevision exists
+  upstream: 'false'
+  ours: 'true'
+  also:
+  - [ControllerRevision\.revision, '1', \d+]
+  ends: The clusters number their revisions differently
+
+- reason: Upstream first tries to replace a deleted pod of a Job while the quota still counts that pod
+  example: job-172790242
+  story: job
+  steps: '.*POST \S+/resourcequotas [^\n]*"count/pods".*\n(delete|evict) Pod app-.*'
+  difference: Event Job Warning FailedCreate
+  upstream: 'true'
+  ours: 'false'
 
 - reason: Upstream reports that it cancels the eviction of a pod that has been deleted meanwhile
   example: job-395105114
