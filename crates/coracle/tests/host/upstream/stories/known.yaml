@@ -67,12 +67,12 @@
   example: sharing-172790239
   story: sharing
   steps: '.*\nfail .*\nPATCH \S+/resourceslices/[^\n]*"NoExecute".*'
-  difference: Pod\.status\.conditions\.DisruptionTarget\.reason
-  upstream: DeletionByDeviceTaintManager
-  ours: DeletionByTaintManager
+  # After a restart, upstream's other taint manager writes its reason back, with the generation of the terminating pod.
+  difference: Pod\.status\.conditions\.DisruptionTarget\.(reason|observedGeneration)
+  upstream: DeletionByDeviceTaintManager|true
+  ours: DeletionByTaintManager|false
   also:
   - [Pod\.status\.conditions\.DisruptionTarget\.message, 'Device Taint manager: .*', 'Taint manager: .*']
-  - [Pod\.status\.conditions\.DisruptionTarget\.observedGeneration, 'true', 'false']
 
 - reason: In 1.37, a pod's generated ResourceClaim does not block the pod's foreground deletion
   example: devices-1
