@@ -73,6 +73,7 @@
   ours: DeletionByTaintManager|false
   also:
   - [Pod\.status\.conditions\.DisruptionTarget\.message, 'Device Taint manager: .*', 'Taint manager: .*']
+  events: [Pod Normal DeviceTaintManagerEviction]
 
 - reason: In 1.37, a pod's generated ResourceClaim does not block the pod's foreground deletion
   example: devices-1
