@@ -134,10 +134,7 @@ pub fn try_preempt(
     }
     let Some(best) = best else { return no_candidates(cluster, failures) };
     let node = &cluster[best.node];
-    // If all victims are terminating already, other nominees wait for them too. Source: `prepareCandidateAsync`.
-    let evicts = best.victims.iter().any(|victim| !victim.is_deleting());
-    let displaced =
-        node.nominated.iter().filter(|other| evicts && other.priority() < pod.priority()).cloned().collect();
+    let displaced = node.nominated.iter().filter(|other| other.priority() < pod.priority()).cloned().collect();
     let node = node.name().to_owned();
     let victims = best.victims.clone();
     let note = match cluster.version.minor() {

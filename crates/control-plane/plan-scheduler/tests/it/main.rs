@@ -333,12 +333,6 @@ fn preempts_lowest_priority_pods() {
     let preemption = cluster.explain(&high).preemption.expect("a preemption");
     let displaced: Vec<&str> = preemption.displaced.iter().map(|pod| pod.name()).collect();
     assert_eq!((preemption.node.as_str(), displaced), ("a", vec!["less"]));
-
-    let mut terminating = priority(5, &cpu("900m"));
-    terminating["metadata"] = json!({"deletionTimestamp": "2026-01-01T00:00:00Z"});
-    cluster.set(&pod("mid-1", &on("a", &terminating)).into());
-    let preemption = cluster.explain(&high).preemption.expect("a preemption");
-    assert_eq!((preemption.node.as_str(), preemption.displaced.len()), ("a", 0), "nothing is left to evict");
 }
 
 #[test]
