@@ -354,6 +354,18 @@
   ours: 'null'
   ends: The new pod has taken the room in only one cluster
 
+- reason: Upstream overlooks that anti-affinity too when the pod that has lost its nomination preempts again
+  example: scheduling-172790243
+  story: scheduling
+  steps: '.*\nPOST \S+/pods [^\n]*"podAntiAffinity": \{"required[^\n]*'
+  difference: Pod\.status\.nominatedNodeName
+  upstream: STORY\.n\d
+  ours: STORY\.n\d
+  also:
+  - [Pod\.metadata\.deletion(GracePeriodSeconds|Timestamp), 'null', \*|3600]
+  - [Pod\.status\.conditions\.DisruptionTarget\.\w+, 'null', '\*|True|false|DisruptionTarget|PreemptionByScheduler|default-scheduler: preempting .*']
+  ends: Only Coracle has made room on another node
+
 - reason: Upstream counts a deleted pod as failed, and also completes its Job if that pod succeeds before its finalizer is removed
   example: job-263144439
   story: job
