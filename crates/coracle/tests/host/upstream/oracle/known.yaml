@@ -208,6 +208,8 @@
 - reason: Upstream numbers the volumes of claim templates in the random order of a Go map
   request: StatefulSet \w+
   difference: we (omit|name) spec\.template\.spec\.volumes\[\d+\]\.(name|persistentVolumeClaim\.claimName)
+  upstream: &unnamed-volume '.*\.volumes\[\d+\]\.name: (Required|Invalid) value.*'
+  ours: *unnamed-volume
   change: '\.spec\.volumeClaimTemplates\b.*'
   example:
     # One step in eight has Coracle's order by chance.
@@ -256,7 +258,8 @@
 - reason: 1.34 also checks the subrequests of a request that has both `exactly` and `firstAvailable`
   request: ResourceClaim(Template)? \w+
   difference: we omit \S+\.firstAvailable\[\d+\]\S*
-  ours: .*`firstAvailable` is required, but multiple fields are set.*
+  upstream: &both-set .*`firstAvailable` is required, but multiple fields are set.*
+  ours: *both-set
   example:
     resource.k8s.io/v1 ResourceClaim:
     - [create a, {spec: {devices: {requests: [{<<: *request, firstAvailable: [{name: a, deviceClassName: a, allocationMode: a}]}]}}}]
